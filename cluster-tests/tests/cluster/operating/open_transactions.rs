@@ -1,8 +1,8 @@
 //! Tests that an open transaction shows in the command line, HTTP and the metrics, and its abort leaves no backlog.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use skein_client::{Message, Position, Quota};
 use skein_cluster_tests::{
@@ -152,15 +152,22 @@ pub(super) async fn open_transaction(cluster: &Cluster, owner: &str, topics: &[&
     Ok(sequenced)
 }
 
-/// Tries the nodes in turn, until it reaches the leader or coordinator.
+/// Tries the running nodes in turn, until it reaches the leader or coordinator. Fails with the last error of each.
 pub(super) async fn on_some_node<T>(
     cluster: &Cluster,
     call: impl AsyncFn(&mut Connection) -> Result<T>,
 ) -> Result<T> {
-    let (mut node_id, node_count) = (0, cluster.node_ids().len() as u64);
+    let (mut node_ids, mut errors) = (cluster.running().into_iter().cycle(), BTreeMap::new());
     wait::until("a node that serves the call", WAIT, async || {
-        node_id = node_id % node_count + 1;
-        call(&mut log_in(cluster, node_id).await?).await
+        let node_id = node_ids.next().context("no node is running")?;
+        let answer = match log_in(cluster, node_id).await {
+            Ok(mut connection) => call(&mut connection).await,
+            Err(error) => Err(error),
+        };
+        answer.map_err(|error| {
+            errors.insert(node_id, format!("{error:#}"));
+            anyhow!("the last error of each node: {errors:?}")
+        })
     })
     .await
 }
