@@ -99,6 +99,8 @@ async fn a_bucket_outlives_a_leader_its_own_outages_and_the_whole_cluster() -> R
     ensure!(answer["lag_ms"].as_u64() >= Some(1_000), "{answer}");
     server.resume()?;
     site.wait_archived(&source).await?;
+    // All earlier tails may have left the window by now.
+    site.run(&source, "skein topic create news").await?;
     wait_collected(&minio).await?;
 
     // However slow the machine is, the time below must stay in the window.
@@ -141,8 +143,13 @@ async fn check_traffic(site: &Site, cluster: &Cluster, rounds: u32) -> Result<()
 
 /// Waits until the present cuts, tails and bases of the catalog are gone.
 async fn wait_collected(minio: &Minio) -> Result<()> {
-    let old = [minio.objects("shop/cuts")?, minio.objects("shop/tails")?, minio.objects("shop/shards/0")?];
-    ensure!(old.iter().all(|objects| !objects.is_empty()), "{old:?}");
+    let old = wait::until("objects of each kind", LIMIT, async || {
+        let old =
+            [minio.objects("shop/cuts")?, minio.objects("shop/tails")?, minio.objects("shop/shards/0")?];
+        ensure!(old.iter().all(|objects| !objects.is_empty()), "{old:?}");
+        Ok(old)
+    })
+    .await?;
     wait::until("old objects to be deleted", LIMIT, async || {
         let left = old.iter().flatten().find(|object| object.exists());
         ensure!(left.is_none(), "{left:?} is left");

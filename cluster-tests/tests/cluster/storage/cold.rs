@@ -49,9 +49,9 @@ async fn cold_messages_leave_the_disk_and_wait_out_a_missing_object() -> Result<
     let setup = Setup { node_count: 1, shards: 1, ..Setup::default() };
     let settings = archive + "[log]\nsegment_bytes = 16777216\n";
     let cluster = Box::pin(Cluster::start_with(&Setup { settings, ..setup })).await?;
-    shell.run(&cluster, FILL).await?;
     let first_segment = cluster.data_dir(1)?.join("log/00000000000000000001.seg");
     ensure!(first_segment.exists());
+    shell.run(&cluster, FILL).await?;
     wait::until("the first segment to go", LIMIT, async || {
         let queue: Value = shell.run(&cluster, "skein --json queue show log").await?.parse()?;
         ensure!(queue["cold_bytes"].as_u64() > Some(30_000_000), "{queue}");

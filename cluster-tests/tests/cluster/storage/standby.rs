@@ -230,6 +230,7 @@ async fn a_standby_with_entries_that_a_recovery_has_lost_stops_following() -> Re
     let (mut east, mut west) = (site.start(3, LONG_WINDOW).await?, prepare(1, 2).await?);
     site.run(&east, ORDERS).await?;
     site.wait_archived(&east).await?;
+    east.wait_replicated().await?;
     east.kill(3)?;
     site.run(&east, "skein publish orders lost").await?;
     site.wait_archived(&east).await?;
@@ -250,7 +251,12 @@ async fn a_promoted_cluster_reads_cold_messages_and_continues_the_archive() -> R
     let cold = [("retention.ms", "-1"), ("remote.storage.enable", "true"), ("local.retention.bytes", "0")];
     kafka::create_topic(&east, "history", 1, &cold).await?;
     site.run(&east, &format!("seq 1 300 | skein publish history{PACKED}")).await?;
-    wait::until("a cold object", LIMIT, async || Ok(fs::metadata(site.path("store/cold"))?)).await?;
+    wait::until("the queue to have cold messages", LIMIT, async || {
+        let queue = site.json(&east, "skein --json queue show history").await?;
+        ensure!(queue["cold_bytes"].as_u64() > Some(0), "{queue}");
+        Ok(())
+    })
+    .await?;
     let mut west = prepare(1, 2).await?;
     follow(&site, &mut west, "west").await?;
     site.wait_archived(&east).await?;
@@ -285,11 +291,13 @@ async fn a_recorded_archive_with_a_promotion_is_restored_and_followed() -> Resul
     Ok(())
 }
 
-/// Returns an archive in a folder that has [`ORDERS`], and its primary of one node.
+/// Returns an archive in a folder that has [`ORDERS`] in its tails, and its primary of one node.
 async fn small_primary() -> Result<(Site, Cluster)> {
     let site = Site::with_folder()?;
     fs::create_dir(site.path("store"))?;
     let east = site.start(1, LONG_WINDOW).await?;
+    // Entries from before the first cut get into no tail.
+    site.wait_archived(&east).await?;
     site.run(&east, ORDERS).await?;
     site.wait_archived(&east).await?;
     Ok((site, east))
