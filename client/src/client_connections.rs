@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use skein_proto::{
-    broker::{self, ClientProtocol, cluster_client::ClusterClient},
     ids::NodeId,
+    schema::broker::{self, ClientProtocol, cluster_client::ClusterClient},
 };
 
 use crate::{
@@ -31,7 +31,7 @@ pub struct ClientConnection {
     pub node: NodeId,
     /// An id that is unique on the node until the node restarts.
     pub id: u64,
-    /// `grpc`, `amqp` or `kafka`; `other` for a protocol that this release does not know.
+    /// `grpc`, `amqp` (0-9-1), `amqp1` (1.0) or `kafka`; `other` for a protocol that this release does not know.
     pub protocol: &'static str,
     /// The `host:port` that the client connects from.
     pub address: String,
@@ -74,6 +74,13 @@ impl Client {
     }
 }
 
+impl From<skein_proto::broker::ClientConnection> for ClientConnection {
+    fn from(released: skein_proto::broker::ClientConnection) -> Self {
+        broker::ClientConnection::from(released).into()
+    }
+}
+
+#[doc(hidden)]
 impl From<broker::ClientConnection> for ClientConnection {
     fn from(wire: broker::ClientConnection) -> Self {
         Self {
@@ -82,6 +89,7 @@ impl From<broker::ClientConnection> for ClientConnection {
             protocol: match wire.protocol() {
                 ClientProtocol::Grpc => "grpc",
                 ClientProtocol::Amqp => "amqp",
+                ClientProtocol::Amqp1 => "amqp1",
                 ClientProtocol::Kafka => "kafka",
                 ClientProtocol::Unspecified => "other",
             },

@@ -35,8 +35,6 @@ macro_rules! calls {
 }
 
 calls! {
-    /// Lists the busiest connections with their rates and queues. Needs the role monitor or admin.
-    ConnectionsClient.list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse, Reads;
     /// Closes a client's connection to any node. Needs the role admin.
     ConnectionsClient.close_connection(CloseConnectionRequest) -> CloseConnectionResponse, IfNotDone;
     /// Lists a group's oldest unacked messages.
@@ -74,6 +72,22 @@ calls! {
 }
 
 impl Client {
+    /// Lists the busiest connections with their rates and queues. Needs the role monitor or admin.
+    ///
+    /// # Errors
+    /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
+    pub async fn list_connection_traffic(
+        &self,
+        request: &broker::ListConnectionTrafficRequest,
+    ) -> Result<skein_proto::broker::ListConnectionTrafficResponse, Error> {
+        let answer = self.call(Repeat::Reads, None, |channel| async move {
+            let mut stub =
+                ConnectionsClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+            stub.list_connection_traffic(request.clone()).await
+        });
+        answer.await.map(Into::into).map_err(explain_unimplemented)
+    }
+
     /// Lists one page of queues with their unread messages and their groups of all protocols.
     ///
     /// # Errors

@@ -197,7 +197,7 @@ impl ConnectionAdmin {
         let access = self.handles.groups.catalog().replica().with_catalog(|all| Arc::clone(all.access()));
         let sees_all = Rights::of(context, &access).has(Role::Monitor);
         let is_listed = |connection: &ClientConnection| {
-            connection.protocol() == ClientProtocol::Amqp
+            matches!(connection.protocol(), ClientProtocol::Amqp | ClientProtocol::Amqp1)
                 && connection.connection_id > request.after_connection_id
                 && (sees_all || context.principal.user().is_some_and(|name| **name == connection.user))
         };
@@ -386,7 +386,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_close_leaves_amqp_its_socket_to_tell_the_reason() {
-        for (protocol, is_cut) in [(ClientProtocol::Amqp, false), (ClientProtocol::Kafka, true)] {
+        for (protocol, is_cut) in
+            [(ClientProtocol::Amqp, false), (ClientProtocol::Amqp1, false), (ClientProtocol::Kafka, true)]
+        {
             let (stats, closed) = (Arc::default(), CancellationToken::new());
             entry(protocol, Arc::clone(&stats), Some(closed.clone())).close(&explanation("it\nfloods"));
             assert_eq!(

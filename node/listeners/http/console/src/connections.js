@@ -16,7 +16,13 @@ import { badge, button, card, code, heading, link, muted, notice, panel, row, st
 
 /** @import { Child } from "./dom.js" */
 
-const PROTOCOLS = new Map([["grpc", "gRPC"], ["amqp", "AMQP"], ["kafka", "Kafka"], ["http", "HTTP"]]);
+const PROTOCOLS = new Map([
+  ["grpc", "gRPC"],
+  ["amqp", "AMQP"],
+  ["amqp1", "AMQP 1.0"],
+  ["kafka", "Kafka"],
+  ["http", "HTTP"],
+]);
 const ORDERS = [["", "Messages per second"], ["bytes", "Bytes per second"]];
 const USES = new Map([
   ["USE_KIND_PUBLISH_QUEUE", "publishes to"],

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use skein_proto::{
     names,
     schema::node::{
-        Channel, ChannelConsumer, ClientConnection, CloseConnectionRequest, ConnectionChannels,
-        ConnectionTraffic, ListChannelsRequest, Node,
+        Channel, ChannelConsumer, ClientConnection, ClientProtocol, CloseConnectionRequest,
+        ConnectionChannels, ConnectionTraffic, ListChannelsRequest, Node,
     },
 };
 
@@ -146,10 +146,11 @@ async fn of_node(caller: &Caller<'_>, node: &Node) -> Option<Vec<Connection>> {
 impl Connection {
     fn describe(&self) -> Value {
         let Self { client, traffic, .. } = self;
+        let protocol = if client.protocol() == ClientProtocol::Amqp1 { "AMQP 1-0" } else { "AMQP 0-9-1" };
         let [inbound, outbound] = [traffic.inbound, traffic.outbound].map(Option::unwrap_or_default);
         self.with_peer(json!({
             "name": self.name, "node": node_name(client.node_id), "vhost": self.vhost(), "user": self.user(),
-            "type": "network", "protocol": "AMQP 0-9-1", "state": "running", "ssl": client.tls, "host": self.host,
+            "type": "network", "protocol": protocol, "state": "running", "ssl": client.tls, "host": self.host,
             "connected_at": client.connected_at_ms, "channels": self.channels.len(),
             "user_provided_name": client.client_name,
             "client_properties": { "connection_name": client.client_name },

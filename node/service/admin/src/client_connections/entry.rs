@@ -113,7 +113,7 @@ impl Entry {
         self.stats.dismiss(reason);
         // AMQP's listener needs the socket to tell its client the reason.
         if let Some(closed) = &self.closed
-            && self.connection.protocol() != ClientProtocol::Amqp
+            && !matches!(self.connection.protocol(), ClientProtocol::Amqp | ClientProtocol::Amqp1)
         {
             closed.cancel();
         }
@@ -123,6 +123,7 @@ impl Entry {
         match self.connection.protocol() {
             ClientProtocol::Grpc => "grpc",
             ClientProtocol::Amqp => "amqp",
+            ClientProtocol::Amqp1 => "amqp1",
             ClientProtocol::Kafka => "kafka",
             ClientProtocol::Unspecified => "http",
         }
