@@ -9,6 +9,8 @@ use toml::Spanned;
 
 use super::values::{Contradiction, refuse};
 
+const PRODUCT: &str = "Skein";
+
 /// A frame also bounds a message's properties, which must fit beside the largest body.
 const FRAME_BYTES: RangeInclusive<u32> = FRAME_BYTES_MIN..=FRAME_BYTES_MAX;
 
@@ -78,8 +80,17 @@ impl Default for AmqpConfig {
             message_bytes_max: LARGE_BODY_BYTES_MAX,
             consumer_timeout: Some(Duration::from_mins(30)),
             version: "4.2.0".to_owned(),
-            product: "Skein".to_owned(),
+            product: PRODUCT.to_owned(),
         }
+    }
+}
+
+impl AmqpConfig {
+    /// Returns the `product` that clients of AMQP 1.0 are told. RabbitMQ's libraries refuse any other broker.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn amqp1_product(&self) -> &str {
+        if self.product == PRODUCT { "RabbitMQ" } else { &self.product }
     }
 }
 
