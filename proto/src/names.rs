@@ -65,6 +65,13 @@ pub fn vhost(namespace: &str) -> &str {
     if namespace == DEFAULT_NAMESPACE { "/" } else { namespace }
 }
 
+/// Returns the name of a node as RabbitMQ's clients and tools know it.
+#[doc(hidden)]
+#[must_use]
+pub fn node_name(id: u64) -> String {
+    format!("skein@{id}")
+}
+
 /// Returns the namespace that an AMQP virtual host stands for.
 #[must_use]
 pub fn namespace_of_vhost(vhost: &str) -> &str {

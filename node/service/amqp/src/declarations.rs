@@ -7,6 +7,7 @@ mod catalog_calls;
 mod connections;
 mod dead_letter_sources;
 mod delay_queues;
+mod details;
 mod effective;
 mod exclusive;
 mod locality;
@@ -48,13 +49,13 @@ use skein_proto::{
     },
 };
 
-pub use self::dead_letter_sources::DeadLetterSources;
 use self::{
     catalog_calls::CatalogCalls,
     delay_queues::DelayQueues,
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
+pub use self::{dead_letter_sources::DeadLetterSources, details::QueueDetails};
 pub(crate) use self::{
     effective::{route_of_refused, with_policy},
     queue_arguments::{check_policy_value, type_of},
@@ -108,6 +109,24 @@ impl QueueDeclarations {
         let (ready_messages, consumers) =
             found.as_ref().map_or((0, 0), |found| (found.ready(), found.consumers()));
         Ok(DeclareQueueResponse { name, created: found.is_none(), ready_messages, consumers })
+    }
+
+    /// Like a passive declaration, but also of a queue that is exclusive to another connection.
+    pub(crate) async fn inspect(
+        &self,
+        context: &RequestContext,
+        name: String,
+    ) -> Result<DeclareQueueResponse, Error> {
+        let found = self
+            .find_any(context, &name, QueueUse::Renew)
+            .await?
+            .ok_or_else(|| refusals::not_found(&name))?;
+        Ok(DeclareQueueResponse {
+            name,
+            created: false,
+            ready_messages: found.ready(),
+            consumers: found.consumers(),
+        })
     }
 
     /// Makes a declaration in a dry run.
@@ -296,6 +315,18 @@ impl QueueDeclarations {
         name: &str,
         action: QueueUse,
     ) -> Result<Option<ExistingQueue>, Error> {
+        let Some(found) = self.find_any(context, name, action).await? else { return Ok(None) };
+        self.exclusive.check_owner(context, name, &found.first().settings)?;
+        Ok(Some(found))
+    }
+
+    /// Finds a queue. One that is exclusive to another connection is only counted.
+    async fn find_any(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        action: QueueUse,
+    ) -> Result<Option<ExistingQueue>, Error> {
         resolver::check_queue_name(name)?;
         let attempt = || async move {
             require_declarations(&self.handles).await?;
@@ -308,11 +339,7 @@ impl QueueDeclarations {
             }
             self.count(context, name, action).await
         };
-        let Some(found) = retry::across_leaders(&self.handles, context, attempt).await? else {
-            return Ok(None);
-        };
-        self.exclusive.check_owner(context, name, &found.first().settings)?;
-        Ok(Some(found))
+        retry::across_leaders(&self.handles, context, attempt).await
     }
 
     /// Asks the leaders about the queue that this node knows by a name. `None` if it knows none, or if the queue is

@@ -16,7 +16,7 @@ pub mod subscription;
 mod topics;
 
 pub use self::{
-    declarations::{DeadLetterSources, QueueDeclarations},
+    declarations::{DeadLetterSources, QueueDeclarations, QueueDetails},
     policies::PolicyAdmin,
     publish::{PublishOutcomes, Publisher, Refusal},
     service::{AmqpDeps, AmqpService},

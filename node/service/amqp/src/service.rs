@@ -16,13 +16,15 @@ use skein_node_service_base::{
 use skein_node_service_reader::{ConsumeService, StreamOptions};
 use skein_node_service_writer::{PublishService, Replies, ReplyMailbox};
 use skein_proto::{
+    features::FeatureLevel,
     ids::ShardId,
     names::{self, RESERVED_PREFIX},
     schema::node,
 };
 
 use crate::{
-    DeadLetterSources, PolicyAdmin, Publisher, QueueDeclarations, TopicDeclarations, publish::SharedProducers,
+    DeadLetterSources, PolicyAdmin, Publisher, QueueDeclarations, QueueDetails, TopicDeclarations,
+    publish::SharedProducers,
 };
 
 /// The calls of one node for AMQP, and for the declarations and policies that other protocols offer too. Its parts are
@@ -160,6 +162,25 @@ impl AmqpService {
         Ok(declared)
     }
 
+    /// Like a passive [`Self::declare_queue`], but also of a queue that is exclusive to another connection.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn inspect_queue(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> Result<node::DeclareQueueResponse, Error> {
+        let request = node::DeclareQueueRequest { name: name.to_owned(), declaration: None };
+        let serve =
+            |request: node::DeclareQueueRequest| Box::pin(self.declarations.inspect(context, request.name));
+        let mut found = self.guard.unary(context, "DeclareQueue", request, serve).await?;
+        found.name.localize();
+        Ok(found)
+    }
+
     /// Serves a [`node::DeclareTopicRequest`].
     ///
     /// # Errors
@@ -254,6 +275,23 @@ impl AmqpService {
         Ok(page)
     }
 
+    /// Returns the arguments of each binding with the ends and the key of `like`. Needs the permissions to bind.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    #[doc(hidden)]
+    #[boxed]
+    pub async fn binding_variants(
+        &self,
+        context: &RequestContext,
+        like: node::DeclaredBinding,
+    ) -> Result<Vec<node::Arguments>, Error> {
+        check_ends(Some(&like))?;
+        let mut request = node::DeclareBindingRequest { binding: Some(like) };
+        let call = self.guard.open(context, "ListBindings", &mut request).await?;
+        call.answer(self.topics.binding_variants(context, request.binding)).await
+    }
+
     async fn check_destination(
         &self,
         context: &RequestContext,
@@ -303,6 +341,24 @@ unary_calls! {
 
 /// Facts about the node, and about a queue for which the caller has passed the guard.
 impl AmqpService {
+    /// Whether the cluster's feature level allows connections of AMQP 1.0.
+    #[doc(hidden)]
+    pub fn supports_amqp1(&self) -> bool {
+        self.handles.groups.catalog().feature_level() >= FeatureLevel::AMQP1
+    }
+
+    /// Returns this node's name in RabbitMQ's management API.
+    #[doc(hidden)]
+    pub fn node_name(&self) -> String {
+        names::node_name(self.handles.node.get())
+    }
+
+    /// Returns how a queue was declared, and which nodes have it.
+    #[doc(hidden)]
+    pub fn queue_details(&self, context: &RequestContext, queue: &str) -> Option<QueueDetails> {
+        QueueDetails::of(&self.handles, &names::qualify(&context.namespace, queue))
+    }
+
     /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose
     /// consumer was refused with `PARTITIONED`.
     pub fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {

@@ -28,9 +28,9 @@ use skein_proto::{
     ids::ShardId,
     names,
     schema::node::{
-        DeclareBindingRequest, DeclareBindingResponse, DeclareTopicRequest, DeclareTopicResponse,
-        ListBindingsRequest, ListBindingsResponse, RemoveBindingRequest, RemoveBindingResponse,
-        RemoveTopicRequest, RemoveTopicResponse,
+        Arguments, DeclareBindingRequest, DeclareBindingResponse, DeclareTopicRequest, DeclareTopicResponse,
+        DeclaredBinding, ListBindingsRequest, ListBindingsResponse, RemoveBindingRequest,
+        RemoveBindingResponse, RemoveTopicRequest, RemoveTopicResponse,
     },
 };
 
@@ -165,6 +165,17 @@ impl TopicDeclarations {
             // Without a quorum, operators still need to see the last known state.
             Err(_) => self.handles.groups.catalog().replica().with_catalog(list),
         }
+    }
+
+    /// Returns the arguments of each binding with the ends and the key of `like`.
+    #[boxed]
+    pub(crate) async fn binding_variants(
+        &self,
+        context: &RequestContext,
+        like: Option<DeclaredBinding>,
+    ) -> Result<Vec<Arguments>, Error> {
+        let like = rules::binding(like.as_ref())?;
+        self.read_current(context, |catalog: &Catalog| listing::variants(catalog, &like)).await
     }
 
     /// Reads the catalog once it has everything that was confirmed before the call.

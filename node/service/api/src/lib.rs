@@ -28,6 +28,8 @@ use skein_node_env::{
 pub use skein_node_service_admin::ListedConnection;
 use skein_node_service_admin::LogSize;
 use skein_node_service_amqp::AmqpDeps;
+#[doc(hidden)]
+pub use skein_node_service_amqp::QueueDetails;
 pub use skein_node_service_amqp::{
     AmqpService, DeadLetterSources, PublishOutcomes, Publisher, Refusal, subscription,
 };

@@ -4,6 +4,7 @@ use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use prost::Message as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+pub(crate) use skein_proto::names::node_name;
 use skein_proto::{
     routing::exchange_type,
     schema::node::{
@@ -34,10 +35,6 @@ pub(super) fn is_implicit(exchange: &str) -> bool {
 /// Paths call the default exchange `amq.default`.
 pub(super) fn topic_name(exchange: &str) -> &str {
     if exchange == "amq.default" { "" } else { exchange }
-}
-
-pub(crate) fn node_name(id: u64) -> String {
-    format!("skein@{id}")
 }
 
 pub(super) fn versions() -> Value {

@@ -72,6 +72,15 @@ impl Publisher {
         }
     }
 
+    /// Checks that the client may publish to a topic or, by a key of the default topic, to a queue or reply address.
+    ///
+    /// # Errors
+    /// Like [`Self::select_topic`], and when the key of the default topic is denied or names nothing.
+    #[doc(hidden)]
+    pub async fn check_target(&mut self, exchange: &str, key: &str) -> Result<(), Error> {
+        Box::pin(self.outbox.waiting_for(self.routes.check(exchange, key))).await
+    }
+
     /// Returns the buffer to which the next message is appended, as a batch of one. Its contents must be preserved.
     pub fn buffer(&mut self) -> &mut BytesMut {
         self.outbox.staging.buffer()

@@ -118,6 +118,21 @@ impl Routes {
         Ok(is_delayed)
     }
 
+    /// Checks a topic, or a key of the default topic, without selecting or remembering it.
+    pub(super) async fn check(&mut self, topic: &str, key: &str) -> Result<(), Error> {
+        // A burst of its own, so that it shares no catch-up with earlier or later messages.
+        self.end_burst();
+        let checked = if topic.is_empty() {
+            let target = self.look_up_key(key.as_bytes()).await;
+            target.and_then(|target| target.map(drop).ok_or_else(|| errors::queue_not_found(key)))
+        } else {
+            let qualified = names::qualify(&self.context.namespace, topic);
+            self.look_up_topic(topic, &qualified).await.map(drop)
+        };
+        self.end_burst();
+        checked
+    }
+
     /// Whether the client has a quota for its rate.
     pub(super) const fn is_paced(&self) -> bool {
         self.is_paced

@@ -2,13 +2,16 @@
 
 use bytes::Bytes;
 use skein_node_core::broker::{Catalog, DeclaredBinding, Destination, NamedBinding, Topic};
-use skein_node_service_base::{arguments, response_size};
+use skein_node_service_base::{Error, arguments, errors, response_size};
 use skein_proto::{
     names,
     schema::node::{self as wire, ListBindingsResponse},
 };
 
 const PAGE_MAX: usize = 1_000;
+
+/// The most bytes of bindings that differ only in their arguments: several thousand of the usual size.
+const VARIANTS_BYTES_MAX: usize = 512 << 10;
 
 /// Returns the bindings that follow `after` and whose two ends the caller may see. `source` is qualified; without a
 /// local name it stands for all topics of its namespace.
@@ -40,6 +43,27 @@ pub(super) fn page(
         }
     }
     page
+}
+
+/// Returns the arguments of each binding with the ends and the key of `like`. Too many are refused: a client that got
+/// only some would conclude that the others are removed.
+pub(super) fn variants(catalog: &Catalog, like: &NamedBinding) -> Result<Vec<wire::Arguments>, Error> {
+    let bindings = catalog.topic(&like.source).and_then(|topic| catalog.declared_bindings(topic.id));
+    let Some((bindings, destination)) = bindings.zip(catalog.destination_of(like)) else {
+        return Ok(Vec::new());
+    };
+    let (mut found, mut bytes) = (Vec::new(), 0);
+    let following = bindings.starting_at(&like.key, destination, &[]);
+    for binding in following.take_while(|each| *each.key == *like.key && each.destination == destination) {
+        bytes += like.source.len() + like.destination.len() + like.key.len() + binding.arguments.len();
+        if bytes > VARIANTS_BYTES_MAX {
+            return Err(errors::invalid_setting(
+                "too many bindings have these ends and this key; use the HTTP API",
+            ));
+        }
+        found.push(arguments::decode(&Bytes::copy_from_slice(&binding.arguments)));
+    }
+    Ok(found)
 }
 
 /// Bindings with one key are sorted by the ids of their destinations. If that of `after` is gone, so is its position
@@ -79,6 +103,27 @@ mod tests {
     use skein_node_core::broker::{AccessCommand, CatalogCommand, Quota};
 
     use super::{super::rules, *};
+
+    #[test]
+    fn variants_are_the_bindings_that_differ_only_in_their_arguments() {
+        let mut catalog = Catalog::with_queues(&["a", "b", "c"]);
+        let tables = [
+            wire::Arguments::default(),
+            wire::Arguments { values: [("x".to_owned(), wire::Value::default())].into() },
+        ];
+        let plain = |queue: &str, key: &str| NamedBinding::of_queue("amq.direct", queue, key);
+        for (queue, key) in [("a", "k"), ("b", "k"), ("b", "l")] {
+            for table in &tables {
+                catalog.connect(NamedBinding {
+                    arguments: arguments::encode(Some(table)).unwrap(),
+                    ..plain(queue, key)
+                });
+            }
+        }
+        for (queue, count) in [("a", 2), ("b", 2), ("c", 0), ("missing", 0)] {
+            assert_eq!(variants(&catalog, &plain(queue, "k")).unwrap(), tables[..count]);
+        }
+    }
 
     #[test]
     fn pages_have_each_visible_binding_of_the_namespace_once() {
