@@ -4,14 +4,14 @@ use bytes::Bytes;
 use skein_amqp::{
     AMQPClass, Code, Exception, arguments,
     protocol::{exchange, queue},
-    types::{AMQPValue, FieldTable, ShortString},
+    types::{FieldTable, ShortString},
 };
 use skein_node_service::Error;
 use skein_proto::{
     limits::is_valid_name,
     names::DIRECT_REPLY_TO,
     routing,
-    schema::node::{self, Reason},
+    schema::node::{self, Reason, value::Kind},
 };
 
 use super::{
@@ -242,10 +242,20 @@ pub(super) fn unimplemented_method() -> Exception {
 }
 
 fn topic_declaration(declare: &exchange::Declare) -> Result<node::TopicDeclaration, Exception> {
+    let &exchange::Declare { durable, auto_delete, internal, .. } = declare;
+    let typed = exchange_of_type(declare.kind.as_str(), arguments::from_table(&declare.arguments))?;
+    Ok(node::TopicDeclaration { durable, auto_delete, internal, ..typed })
+}
+
+/// Returns the declaration of an exchange, without its flags.
+pub(super) fn exchange_of_type(
+    kind: &str,
+    arguments: node::Arguments,
+) -> Result<node::TopicDeclaration, Exception> {
     let routing_of = |kind: &[u8]| routing::of_exchange_type(str::from_utf8(kind).ok()?);
-    let (kind, delayed) = (declare.kind.as_str(), declare.kind.as_str() == "x-delayed-message");
-    let routing = match declare.arguments.inner().get("x-delayed-type") {
-        Some(AMQPValue::LongString(kind)) if delayed => routing_of(kind.as_bytes()),
+    let delayed = kind == "x-delayed-message";
+    let routing = match arguments.values.get("x-delayed-type").and_then(|value| value.kind.as_ref()) {
+        Some(Kind::Text(kind)) if delayed => routing_of(kind),
         _ => routing_of(kind.as_bytes()),
     };
     let Some(routing) = routing else {
@@ -255,14 +265,7 @@ fn topic_declaration(declare: &exchange::Declare) -> Result<node::TopicDeclarati
         };
         return Err(Exception::new(Code::PreconditionFailed, explanation));
     };
-    Ok(node::TopicDeclaration {
-        routing,
-        durable: declare.durable,
-        auto_delete: declare.auto_delete,
-        internal: declare.internal,
-        delayed,
-        arguments: Some(arguments::from_table(&declare.arguments)),
-    })
+    Ok(node::TopicDeclaration { routing, delayed, arguments: Some(arguments), ..Default::default() })
 }
 
 fn binding(
@@ -282,7 +285,7 @@ fn binding(
 }
 
 /// Returns the end of a binding that an error is about. Errors quote the name.
-fn subject_of<'a>(error: &Error, binding: &'a node::DeclaredBinding) -> Subject<'a> {
+pub(super) fn subject_of<'a>(error: &Error, binding: &'a node::DeclaredBinding) -> Subject<'a> {
     let node::DeclaredBinding { source, destination, to_topic, .. } = binding;
     let names = |name: &str| {
         error.message().contains(&format!("{name:?}")) || error.message().contains(&format!("'{name}'"))
