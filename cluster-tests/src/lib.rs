@@ -4,6 +4,7 @@
 //! `docs/contribute/testing.md` explains how the pieces fit, and how to repeat a run that failed.
 
 pub mod amqp;
+pub mod amqp1;
 pub mod by_hand;
 pub mod chaos;
 pub mod checkpoints;
