@@ -4,7 +4,7 @@ use std::{io, time::SystemTime};
 
 use clap::{ArgGroup, Args};
 use skein_client::{Argument, Client, Message, Offset, gateway};
-use skein_proto::broker::{ReceivedMessage, SearchMessagesRequest};
+use skein_proto::schema::broker::{ReceivedMessage, SearchMessagesRequest};
 
 use crate::{
     args, arguments,
@@ -74,7 +74,7 @@ pub(crate) async fn run(client: &Client, args: SearchArgs, output: &Output) -> a
     while found < args.count {
         request.messages_max = PAGE_MAX.min(args.count - found);
         let page = tokio::select! {
-            page = client.search_messages(&request) => page?,
+            page = client.search(&request) => page?,
             () = interrupted() => {
                 conclude(found, "; interrupted")?;
                 interrupt::exit()
@@ -102,7 +102,7 @@ fn print(found: ReceivedMessage, output: &Output) -> io::Result<()> {
         published_at: wall_time(found.published_at_ms),
         attempt: None,
         partition: found.partition,
-        provenance: gateway::provenance(&wire),
+        provenance: wire.clone().into(),
     };
     let message = Message::from(wire);
     if output.is_json() {

@@ -2,13 +2,13 @@
 
 mod redrive;
 
-use skein_proto::broker;
+use skein_proto::{broker, schema};
 
 #[expect(deprecated, reason = "released names")]
 pub use self::redrive::{Revived, is_dead_letter, revive, shared_producer, sole_producer};
 use crate::{
     filter::Filter,
-    message::{Message, Provenance},
+    message::{AmqpProperties, Message, Provenance},
     position::Position,
 };
 
@@ -41,12 +41,20 @@ pub fn amqp_properties(provenance: &Provenance) -> Option<crate::Arguments> {
 /// Returns the provenance of a message.
 #[must_use]
 pub fn provenance(wire: &broker::Message) -> Provenance {
-    Provenance::split(wire.clone()).1
+    wire.clone().into()
 }
 
 /// Adds the AMQP properties and the Kafka record of a provenance to a message, unless they contradict the message.
 pub fn add_provenance(wire: &mut broker::Message, provenance: &Provenance) {
+    let mut live = std::mem::take(wire).into();
+    restore_provenance(&mut live, provenance);
+    *wire = live.into();
+}
+
+/// Like [`add_provenance`], with the fields that were added since its release.
+pub fn restore_provenance(wire: &mut schema::broker::Message, provenance: &Provenance) {
     let message = Message::from(wire.clone());
-    wire.amqp_properties = provenance.properties_for(&message).cloned().unwrap_or_default();
+    (wire.amqp_properties, wire.amqp1_sections) =
+        provenance.properties_for(&message).map(AmqpProperties::to_wire).unwrap_or_default();
     wire.kafka = provenance.kafka.as_ref().and_then(|record| record.wire_for(&message));
 }

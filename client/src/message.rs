@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{Message as _, encoding};
-use skein_proto::{broker, limits, partitions};
+use skein_proto::{limits, partitions, schema::broker};
 
 pub use self::{
     kafka::KafkaRecord,
@@ -179,6 +179,12 @@ impl From<Vec<u8>> for Message {
 impl From<Bytes> for Message {
     fn from(body: Bytes) -> Self {
         Self::new(body)
+    }
+}
+
+impl From<skein_proto::broker::Message> for Message {
+    fn from(released: skein_proto::broker::Message) -> Self {
+        broker::Message::from(released).into()
     }
 }
 

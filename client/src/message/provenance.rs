@@ -5,7 +5,7 @@ use std::{fmt, mem, str::FromStr, time::SystemTime};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use skein_proto::broker;
+use skein_proto::schema::broker;
 
 use super::{KafkaRecord, Message, fingerprint::with_headers, whole_ms};
 use crate::{
@@ -55,6 +55,8 @@ pub struct Death {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AmqpProperties {
     pub(crate) encoded: Bytes,
+    /// Empty unless the message was published by AMQP 1.0.
+    sections: Bytes,
     /// A hash of the message fields that duplicate the properties, as they were received.
     fingerprint: u64,
 }
@@ -73,11 +75,15 @@ impl Provenance {
         let deaths = mem::take(&mut wire.deaths).into_iter().map(Death::from_wire).collect();
         let extra_keys = mem::take(&mut wire.extra_keys);
         let encoded = mem::take(&mut wire.amqp_properties);
+        let sections = mem::take(&mut wire.amqp1_sections);
         let (is_tombstone, kafka) = (wire.tombstone, wire.kafka.take());
         let message = Message::from(wire);
         let kafka = kafka.map(|record| KafkaRecord::of(record, &message));
-        let amqp_properties =
-            (!encoded.is_empty()).then(|| AmqpProperties { encoded, fingerprint: fingerprint(&message) });
+        let amqp_properties = (!encoded.is_empty()).then(|| AmqpProperties {
+            encoded,
+            sections,
+            fingerprint: fingerprint(&message),
+        });
         (message, Self { topic, deaths, amqp_properties, is_tombstone, kafka, extra_keys })
     }
 
@@ -94,17 +100,19 @@ impl Provenance {
 
     /// Returns the AMQP properties, unless the fields that duplicate them have changed: AMQP consumers would not see
     /// the changes.
-    pub(crate) fn properties_for(&self, message: &Message) -> Option<&Bytes> {
+    pub(crate) fn properties_for(&self, message: &Message) -> Option<&AmqpProperties> {
         let properties = self.amqp_properties.as_ref()?;
-        (properties.fingerprint == fingerprint(message)).then_some(&properties.encoded)
+        (properties.fingerprint == fingerprint(message)).then_some(properties)
     }
 
     /// Encodes the fields that follow those of the message.
-    pub(super) fn encode(&self, message: &Message, properties: Option<&Bytes>) -> Vec<u8> {
+    pub(super) fn encode(&self, message: &Message, properties: Option<&AmqpProperties>) -> Vec<u8> {
+        let (amqp_properties, amqp1_sections) = properties.map(AmqpProperties::to_wire).unwrap_or_default();
         let wire = broker::Message {
             topic: self.topic.clone(),
             extra_keys: self.extra_keys.clone(),
-            amqp_properties: properties.cloned().unwrap_or_default(),
+            amqp_properties,
+            amqp1_sections,
             deaths: self.deaths.iter().cloned().map(Death::into_wire).collect(),
             tombstone: self.is_tombstone && message.body.is_empty(),
             kafka: self.kafka.as_ref().and_then(|record| record.wire_for(message)),
@@ -120,6 +128,12 @@ impl From<broker::Message> for Provenance {
     }
 }
 
+impl From<skein_proto::broker::Message> for Provenance {
+    fn from(released: skein_proto::broker::Message) -> Self {
+        Self::split(released.into()).1
+    }
+}
+
 impl Death {
     fn from_wire(wire: broker::Death) -> Self {
         let broker::Death { queue, reason, count, time_ms, topic, keys, ttl_ms, is_first } = wire;
@@ -132,10 +146,21 @@ impl Death {
     }
 }
 
+impl AmqpProperties {
+    /// Returns the fields `amqp_properties` and `amqp1_sections`.
+    pub(crate) fn to_wire(&self) -> (Bytes, Bytes) {
+        (self.encoded.clone(), self.sections.clone())
+    }
+}
+
 impl fmt::Display for AmqpProperties {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = [&self.fingerprint.to_be_bytes()[..], &self.encoded[..]].concat();
-        f.write_str(&BASE64_STANDARD.encode(bytes))
+        f.write_str(&BASE64_STANDARD.encode(bytes))?;
+        if !self.sections.is_empty() {
+            write!(f, ".{}", BASE64_STANDARD.encode(&self.sections))?;
+        }
+        Ok(())
     }
 }
 
@@ -143,9 +168,15 @@ impl FromStr for AmqpProperties {
     type Err = MalformedMessage;
 
     fn from_str(text: &str) -> Result<Self, MalformedMessage> {
-        let bytes = BASE64_STANDARD.decode(text).map_err(|_| MalformedMessage)?;
+        let decode = |text: &str| BASE64_STANDARD.decode(text).map_err(|_| MalformedMessage);
+        let (properties, sections) = text.split_once('.').unwrap_or((text, ""));
+        let (bytes, sections) = (decode(properties)?, decode(sections)?.into());
         let (fingerprint, encoded) = bytes.split_first_chunk().ok_or(MalformedMessage)?;
-        Ok(Self { encoded: Bytes::copy_from_slice(encoded), fingerprint: u64::from_be_bytes(*fingerprint) })
+        Ok(Self {
+            encoded: Bytes::copy_from_slice(encoded),
+            sections,
+            fingerprint: u64::from_be_bytes(*fingerprint),
+        })
     }
 }
 
@@ -185,6 +216,7 @@ mod tests {
             topic: "dead".into(),
             extra_keys: vec!["cc".into()],
             amqp_properties: "properties".into(),
+            amqp1_sections: "sections".into(),
             deaths: vec![death],
             ..broker::Message::default()
         }

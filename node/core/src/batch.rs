@@ -34,6 +34,7 @@ const FIELD_AMQP_PROPERTIES: u64 = 14;
 const FIELD_DEATHS: u64 = 15;
 const FIELD_TOMBSTONE: u64 = 16;
 const FIELD_KAFKA: u64 = 17;
+const FIELD_AMQP1_SECTIONS: u64 = 18;
 
 /// The most bytes of `amqp_properties`: a frame, and room for what the listener replaces in them.
 const AMQP_PROPERTY_BYTES_MAX: usize = skein_amqp::FRAME_BYTES_MAX as usize + 1_024;
@@ -306,7 +307,9 @@ fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryField
             (FIELD_DEATHS, 2) => check_death(take_delimited(&mut rest)?)?,
             (FIELD_TOMBSTONE, 0) => facts.is_tombstone = take_varint(&mut rest)? != 0,
             (FIELD_KAFKA, 2) => check_record(take_delimited(&mut rest)?)?,
-            (field, _) if field <= FIELD_KAFKA => return None,
+            // They are checked on delivery.
+            (FIELD_AMQP1_SECTIONS, 2) => drop(take_delimited(&mut rest)?),
+            (field, _) if field <= FIELD_AMQP1_SECTIONS => return None,
             (_, wire_type) => skip(&mut rest, wire_type)?,
         }
     }

@@ -40,7 +40,7 @@ use self::routed::{RoundOutcome, StallTimer};
 // Former names. A type alias could neither be implemented nor used as a constructor.
 #[doc(hidden)]
 pub use super::internal_client::{InternalClient as Courier, InternalClientError as CourierError};
-pub use super::internal_client::{RouteOutcome, RoutedLetters};
+pub use super::internal_client::{RouteOutcome, RoutedBatch, RoutedLetters};
 use super::{
     bodies::{Bodies, BodyError},
     internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
@@ -331,7 +331,7 @@ async fn route_round(
     let read = within(STEP_WAIT_MAX, read).await?;
     let is_last = round.is_last && read.len() == round.letters.len();
     let matches: Vec<_> = read.iter().map(|(sequence, message)| (*sequence, message.is_some())).collect();
-    let letters = RoutedLetters {
+    let letters = RoutedBatch {
         namespace: names::split(&round.from_queue).0.to_owned(),
         topic: route.topic.clone(),
         producer: round.producer,
@@ -339,7 +339,7 @@ async fn route_round(
         messages: read.into_iter().filter_map(|(sequence, it)| Some((place_of(sequence), it?))).collect(),
     };
     // The client bounds the wait for each queue; there may be thousands.
-    let mut results = client.route(letters).await?.into_iter();
+    let mut results = client.route_batch(letters).await?.into_iter();
     let result_of = |(sequence, is_match)| (sequence, if is_match { results.next() } else { None });
     let results: Vec<_> = matches.into_iter().map(result_of).collect();
     let mut verdict = waiting.stall_timer.judge(&results, route.hold_unroutable, is_last, Instant::now());
@@ -420,7 +420,7 @@ fn for_route(round: &Round, route: &DeadLetterRoute, letter: &DeadLetter, encode
         return Message { delay_ms: 0, deliver_at_ms: 0, ..message };
     }
     let queue = names::local(&round.from_queue);
-    skein_amqp::dead_letter::record_death(&mut message, queue, reason_of(letter), letter.given_up.at_ms);
+    skein_amqp::dead_letter::add_death(&mut message, queue, reason_of(letter), letter.given_up.at_ms);
     message.merge(&origin(round, letter, batch::Fields::of(encoded))[..]).expect("it was just encoded");
     message.topic.clone_from(&route.topic);
     if let Some(key) = &route.key {

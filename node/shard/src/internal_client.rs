@@ -18,6 +18,15 @@ pub trait InternalClient: Send + Sync + 'static {
 
     /// Publishes messages to the queues that a dead-letter route leads to: to each once, however often this is called
     /// for it. Returns the outcome for each message.
+    #[doc(hidden)]
+    fn route_batch(
+        &self,
+        letters: RoutedBatch,
+    ) -> BoxFuture<'static, Result<Vec<RouteOutcome>, InternalClientError>> {
+        self.route(letters.convert())
+    }
+
+    /// The released form of `route_batch`, whose messages lack the fields that were added since.
     fn route(
         &self,
         _letters: RoutedLetters,
@@ -57,8 +66,11 @@ pub struct DeadLetterBatch {
 }
 
 /// Dead letters that take a route together.
+pub type RoutedBatch = RoutedLetters<Message>;
+
+/// Dead letters that take a route together, by default as the released type of message.
 #[derive(Debug, Clone)]
-pub struct RoutedLetters {
+pub struct RoutedLetters<M = skein_proto::broker::Message> {
     /// The namespace of their queue.
     pub namespace: String,
     /// The local name of the topic; empty for the queues that their keys name.
@@ -68,7 +80,17 @@ pub struct RoutedLetters {
     /// The part of the producer's messages that they belong to.
     pub part: Sequence,
     /// Each message, with its place in that part. Places rise.
-    pub messages: Vec<(u32, Message)>,
+    pub messages: Vec<(u32, M)>,
+}
+
+impl<M> RoutedLetters<M> {
+    /// Converts between the released and the live type of message.
+    #[doc(hidden)]
+    pub fn convert<N: From<M>>(self) -> RoutedLetters<N> {
+        let Self { namespace, topic, producer, part, messages } = self;
+        let messages = messages.into_iter().map(|(place, message)| (place, message.into())).collect();
+        RoutedLetters { namespace, topic, producer, part, messages }
+    }
 }
 
 /// The outcome of routing a dead letter.

@@ -56,8 +56,8 @@ fn stored(published: &Published, is_delayed: bool) -> bool {
     assert!(is_delayed || has_bcc || properties == Some(published.properties.clone()));
 
     let mut message = MessageBatch::decode(&entry[..]).expect("it was accepted").messages.remove(0);
-    dead_letter::record_death(&mut message, "queue", "expired", 1);
-    dead_letter::delay_by_header(&mut message);
+    dead_letter::add_death(&mut message, "queue", "expired", 1);
+    dead_letter::apply_delay_header(&mut message);
     assert!(delivered(&message.encode_to_vec()).0.is_some());
     true
 }

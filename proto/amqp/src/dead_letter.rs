@@ -5,9 +5,10 @@
 
 use bytes::{BufMut as _, Bytes};
 use skein_proto::{
-    broker::{Death, Message},
+    broker as released,
     dead_letter::{DEATH_KEY_BYTES_MAX, DEATHS_MAX, REASON_MAX_DELIVERIES, REASON_OVERFLOW, REASON_REJECTED},
     limits::LONG_DELAY_MS_MAX,
+    schema::broker::{Death, Message},
 };
 
 use crate::{
@@ -20,7 +21,13 @@ use crate::{
 pub(crate) const DEATH: &[u8] = b"x-death";
 
 /// Notes that a queue has dead-lettered a message, and takes its time to live and its delay away.
-pub fn record_death(message: &mut Message, queue: &str, reason: &str, time_ms: u64) {
+pub fn record_death(message: &mut released::Message, queue: &str, reason: &str, time_ms: u64) {
+    as_live(message, |message| add_death(message, queue, reason, time_ms));
+}
+
+/// Like [`record_death`], with the fields that were added since its release.
+#[doc(hidden)]
+pub fn add_death(message: &mut Message, queue: &str, reason: &str, time_ms: u64) {
     let properties = Properties::locate(&message.amqp_properties);
     let earlier = message.deaths.iter().position(|death| death.queue == queue && death.reason == reason);
     let death = if let Some(position) = earlier {
@@ -55,12 +62,24 @@ pub fn record_death(message: &mut Message, queue: &str, reason: &str, time_ms: u
 }
 
 /// Delays a dead letter by its header `x-delay`, as a delayed exchange does with what is published to it.
-pub fn delay_by_header(message: &mut Message) {
+pub fn delay_by_header(message: &mut released::Message) {
+    as_live(message, apply_delay_header);
+}
+
+/// Like [`delay_by_header`], with the fields that were added since its release.
+#[doc(hidden)]
+pub fn apply_delay_header(message: &mut Message) {
     let Some(properties) = Properties::locate(&message.amqp_properties) else { return };
     if let delay_ms @ 1.. = requested_delay_ms(properties) {
         message.amqp_properties = for_consumers(properties, delay_ms).into();
         message.delay_ms = delay_ms;
     }
+}
+
+fn as_live(message: &mut released::Message, change: impl FnOnce(&mut Message)) {
+    let mut live = std::mem::take(message).into();
+    change(&mut live);
+    *message = live.into();
 }
 
 /// Whether a delayed exchange holds an encoded message back. The exchange that a message `enters` first has turned its
@@ -105,7 +124,8 @@ fn visible_keys(message: &Message, properties: Option<Properties<'_>>) -> Vec<By
 }
 
 /// Returns the names and values of the headers about the first and the last death.
-pub(crate) fn summary_headers(deaths: &[Death]) -> impl Iterator<Item = (&'static str, &str)> {
+#[doc(hidden)]
+pub fn summary_headers(deaths: &[Death]) -> impl Iterator<Item = (&'static str, &str)> {
     let first = deaths.iter().rfind(|death| death.is_first).or(deaths.last());
     let named = [
         (first, ["x-first-death-exchange", "x-first-death-queue", "x-first-death-reason"]),
@@ -142,7 +162,9 @@ pub(crate) fn put_deaths(entries: &mut Vec<u8>, deaths: &[Death]) {
 }
 
 /// Returns RabbitMQ's name for the reason.
-fn reason(death: &Death) -> &str {
+#[doc(hidden)]
+#[must_use]
+pub fn reason(death: &Death) -> &str {
     match death.reason.as_str() {
         REASON_OVERFLOW => "maxlen",
         REASON_MAX_DELIVERIES => "delivery_limit",

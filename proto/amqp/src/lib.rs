@@ -26,7 +26,7 @@ pub use self::{
     frame::{Ack, BadFrame, ContentHeader, Deliver, Frame, Payload, Publish, decode, missing_bytes},
     outgoing::Outgoing,
     properties::Properties,
-    published::{Prepared, Published},
+    published::{Prepared, Published, PublishedRef},
     stored::Headers,
     table::{Array, Field, Table},
 };

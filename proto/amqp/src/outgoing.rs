@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use amq_protocol::protocol::basic;
 use bytes::{BufMut as _, BytesMut};
-use skein_proto::dead_letter::HEADER_PREFIX;
+use skein_proto::{dead_letter::HEADER_PREFIX, schema::broker::Death};
 
 use crate::{
     Framing, Properties, SHORT_STRING_BYTES_MAX, Table,
@@ -98,6 +98,27 @@ impl<'a> Outgoing<'a> {
         self.stored.get(field::BODY)
     }
 
+    /// Returns `Message.amqp1_sections`, if they count. Nothing has checked them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn amqp1_sections(&self) -> Option<&'a [u8]> {
+        Some(self.stored.get(field::AMQP1_SECTIONS)).filter(|sections| self.is_amqp && !sections.is_empty())
+    }
+
+    /// Returns `Message.deaths`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deaths(&self) -> Vec<Death> {
+        self.stored.deaths()
+    }
+
+    /// Returns the timestamp of a Kafka record.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn record_time_ms(&self) -> Option<u64> {
+        self.stored.record_time_ms()
+    }
+
     /// Writes `basic.deliver` with its content.
     pub fn encode_deliver(
         &self,
@@ -142,7 +163,7 @@ impl<'a> Outgoing<'a> {
             return Cow::Borrowed(published);
         }
         let mut added = Vec::new();
-        let deaths = if self.stored.has_deaths() { self.stored.deaths() } else { Vec::new() };
+        let deaths = self.deaths();
         if !deaths.is_empty() {
             put_deaths(&mut added, &deaths);
         }

@@ -42,10 +42,20 @@ pub struct Published {
     pub body: Bytes,
 }
 
+/// The parts of a [`Published`] that are stored, borrowed.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct PublishedRef<'a> {
+    pub exchange: &'a [u8],
+    pub routing_key: &'a [u8],
+    pub properties: &'a [u8],
+    pub body: &'a [u8],
+}
+
 /// A published message that has passed RabbitMQ's checks, and can be written as a `Message`.
 #[derive(Debug, Clone)]
 pub struct Prepared<'a> {
-    message: &'a Published,
+    message: PublishedRef<'a>,
     /// As they were published.
     properties: Properties<'a>,
     /// As consumers get them.
@@ -74,11 +84,24 @@ impl Published {
     /// # Errors
     /// If the expiration or the delay is invalid, or CC or BCC is no array or too long.
     pub fn prepare(&self, is_delayed: bool) -> Result<Prepared<'_>, Exception> {
-        self.check(is_delayed).map_err(|exception| exception.during(PUBLISH.0, PUBLISH.1))
+        let Self { exchange, routing_key, properties, body, mandatory: _ } = self;
+        let borrowed = PublishedRef { exchange, routing_key, properties, body };
+        borrowed.prepare(is_delayed).map_err(|exception| exception.during(PUBLISH.0, PUBLISH.1))
     }
 
-    fn check(&self, is_delayed: bool) -> Result<Prepared<'_>, Exception> {
-        let properties = Properties::locate(&self.properties)
+    pub(crate) fn properties_without_bcc(&self) -> Cow<'_, [u8]> {
+        let has_bcc = |properties: &Properties<'_>| properties.headers.unwrap_or_default().get(BCC).is_some();
+        match Properties::locate(&self.properties).filter(has_bcc) {
+            Some(properties) => Cow::Owned(for_consumers(properties, 0)),
+            None => Cow::Borrowed(&self.properties),
+        }
+    }
+}
+
+impl<'a> PublishedRef<'a> {
+    /// See [`Published::prepare`].
+    pub fn prepare(self, is_delayed: bool) -> Result<Prepared<'a>, Exception> {
+        let properties = Properties::locate(self.properties)
             .ok_or_else(|| Exception::new(Code::FrameError, "cannot decode the properties"))?;
         if self.properties.len() > FRAME_BYTES_MAX as usize {
             let explanation =
@@ -102,7 +125,7 @@ impl Published {
         let encoded = if has_bcc || delay_ms > 0 {
             Cow::Owned(for_consumers(properties, delay_ms))
         } else {
-            Cow::Borrowed(&self.properties[..])
+            Cow::Borrowed(self.properties)
         };
         let prepared = Prepared { message: self, properties, encoded, has_extra_keys, ttl_ms, delay_ms };
         if has_extra_keys && prepared.extra_keys().count() > EXTRA_KEYS_MAX {
@@ -110,14 +133,6 @@ impl Published {
             return Err(Exception::new(Code::PreconditionFailed, explanation));
         }
         Ok(prepared)
-    }
-
-    pub(crate) fn properties_without_bcc(&self) -> Cow<'_, [u8]> {
-        let has_bcc = |properties: &Properties<'_>| properties.headers.unwrap_or_default().get(BCC).is_some();
-        match Properties::locate(&self.properties).filter(has_bcc) {
-            Some(properties) => Cow::Owned(for_consumers(properties, 0)),
-            None => Cow::Borrowed(&self.properties),
-        }
     }
 }
 
@@ -175,7 +190,7 @@ impl<'a> Prepared<'a> {
 
     fn write(&self, sink: &mut impl Sink) {
         let Self { message, properties, .. } = self;
-        sink.unless_empty(field::KEY, &message.routing_key);
+        sink.unless_empty(field::KEY, message.routing_key);
         for (name, value) in properties.headers.unwrap_or_default().iter() {
             let mut digits = [0; 32];
             if let (Ok(_), Some(text)) = (str::from_utf8(name), as_text(value, &mut digits)) {
@@ -189,7 +204,7 @@ impl<'a> Prepared<'a> {
             (field::CORRELATION_ID, properties.correlation_id),
             (field::REPLY_TO, properties.reply_to),
             (field::CONTENT_TYPE, properties.content_type),
-            (field::TOPIC, Some(&message.exchange[..])),
+            (field::TOPIC, Some(message.exchange)),
         ];
         for (field, text) in texts {
             if let Some(text) = text.filter(|text| str::from_utf8(text).is_ok()) {
@@ -208,7 +223,7 @@ impl<'a> Prepared<'a> {
             sink.bytes(&TOMBSTONE_FIELD);
         }
         // Last, so that whoever reads the other fields finds them in the same few cache lines.
-        sink.unless_empty(field::BODY, &message.body);
+        sink.unless_empty(field::BODY, message.body);
     }
 }
 

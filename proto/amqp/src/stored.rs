@@ -1,7 +1,7 @@
 //! Reads an encoded `Message` without decoding it.
 
 use prost::{Message as _, encoding::decode_varint};
-use skein_proto::broker::Death;
+use skein_proto::schema::broker::Death;
 
 use crate::{Field, Properties, Table, dead_letter::summary_headers};
 
@@ -23,13 +23,14 @@ pub(crate) mod field {
     pub(crate) const DEATHS: u8 = 15;
     pub(crate) const TOMBSTONE: u8 = 16;
     pub(crate) const KAFKA: u8 = 17;
+    pub(crate) const AMQP1_SECTIONS: u8 = 18;
 }
 
 /// The fields of an encoded message. Of a field that appears twice, the last counts, as for a decoder.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stored<'a> {
     encoded: &'a [u8],
-    delimited: [&'a [u8]; 18],
+    delimited: [&'a [u8]; 19],
     pub(crate) ttl_ms: u64,
     pub(crate) delay_ms: u64,
     pub(crate) priority: u64,
@@ -39,14 +40,14 @@ pub(crate) struct Stored<'a> {
 impl<'a> Stored<'a> {
     pub(crate) fn of(encoded: &'a [u8]) -> Self {
         let mut stored =
-            Self { encoded, delimited: [&[]; 18], ttl_ms: 0, delay_ms: 0, priority: 0, is_tombstone: false };
+            Self { encoded, delimited: [&[]; 19], ttl_ms: 0, delay_ms: 0, priority: 0, is_tombstone: false };
         for (number, value) in fields(encoded) {
             match (number, value) {
                 (field::TTL_MS, Wire::Number(value)) => stored.ttl_ms = value,
                 (field::DELAY_MS, Wire::Number(value)) => stored.delay_ms = value,
                 (field::PRIORITY, Wire::Number(value)) => stored.priority = value,
                 (field::TOMBSTONE, Wire::Number(value)) => stored.is_tombstone = value != 0,
-                (0..18, Wire::Delimited(value)) => stored.delimited[usize::from(number)] = value,
+                (0..19, Wire::Delimited(value)) => stored.delimited[usize::from(number)] = value,
                 _ => {}
             }
         }
@@ -65,12 +66,16 @@ impl<'a> Stored<'a> {
 
     /// Returns the timestamp of a Kafka record, in whole seconds.
     pub(crate) fn record_time_s(&self) -> Option<u64> {
+        self.record_time_ms().map(|time_ms| time_ms / 1_000)
+    }
+
+    pub(crate) fn record_time_ms(&self) -> Option<u64> {
         let times = fields(self.get(field::KAFKA)).filter_map(|field| match field {
             (1, Wire::Number(time_ms)) => Some(time_ms),
             _ => None,
         });
         // A record without one has -1.
-        times.last().filter(|time_ms| time_ms.cast_signed() > 0).map(|time_ms| time_ms / 1_000)
+        times.last().filter(|time_ms| time_ms.cast_signed() > 0)
     }
 
     pub(crate) fn has_deaths(&self) -> bool {
@@ -78,6 +83,9 @@ impl<'a> Stored<'a> {
     }
 
     pub(crate) fn deaths(&self) -> Vec<Death> {
+        if !self.has_deaths() {
+            return Vec::new();
+        }
         repeated(self.encoded, field::DEATHS).filter_map(|death| Death::decode(death).ok()).collect()
     }
 }
@@ -96,7 +104,7 @@ impl<'a> Headers<'a> {
     pub fn of(message: &'a [u8]) -> Self {
         let stored = Stored::of(message);
         let properties = Properties::locate(stored.get(field::AMQP_PROPERTIES));
-        let deaths = if stored.has_deaths() { stored.deaths() } else { Vec::new() };
+        let deaths = stored.deaths();
         Self { stored, table: properties.map(|properties| properties.headers.unwrap_or_default()), deaths }
     }
 

@@ -87,6 +87,12 @@ impl<'a> Table<'a> {
         self.entries().map(|(name, field, _)| (name, field))
     }
 
+    /// Returns the names and values, each value with the letter of its type.
+    #[doc(hidden)]
+    pub fn typed(self) -> impl Iterator<Item = (&'a [u8], (u8, Field<'a>))> {
+        self.entries().map(|(name, field, entry)| (name, (entry[1 + name.len()], field)))
+    }
+
     /// Returns the first value with this name.
     #[must_use]
     pub fn get(self, name: &[u8]) -> Option<Field<'a>> {
@@ -114,6 +120,13 @@ impl<'a> Array<'a> {
     pub fn iter(self) -> impl Iterator<Item = Field<'a>> {
         let mut rest = self.0;
         std::iter::from_fn(move || take_field(&mut rest))
+    }
+
+    /// Returns the values, each with the letter of its type.
+    #[doc(hidden)]
+    pub fn typed(self) -> impl Iterator<Item = (u8, Field<'a>)> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || Some((*rest.first()?, take_field(&mut rest)?)))
     }
 
     /// Returns the values that are long strings.

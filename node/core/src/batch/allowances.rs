@@ -127,8 +127,11 @@ mod tests {
 
     #[test]
     fn the_fields_of_level_four_are_checked_except_in_dead_letters() {
-        // A topic that is not UTF-8, one that is a number, cut properties, and a death whose queue is a number.
-        for junk in [&[0x62, 1, 0xff][..], &[0x60, 1], &[0x72, 2, 0x80, 0], &[0x7a, 2, 0x08, 1]] {
+        // A topic that is not UTF-8, one that is a number, cut properties, and numbers as a death's queue and as
+        // the sections of AMQP 1.0.
+        for junk in
+            [&[0x62, 1, 0xff][..], &[0x60, 1], &[0x72, 2, 0x80, 0], &[0x7a, 2, 0x08, 1], &[0x90, 1, 1]]
+        {
             let check = |allowances| check_with(&single(junk, &[]), &MessageLimits::up_to(100), allowances);
             assert_eq!(check(WITH_AMQP), Err(BatchError::Malformed { position: 0 }), "{junk:?}");
             assert!(check(DEAD).is_ok(), "{junk:?}");

@@ -77,7 +77,7 @@ pub(super) fn read(
         return Ok(plain);
     }
     let mut message: Message = plain.transcode_to()?;
-    gateway::add_provenance(&mut message, &provenance);
+    gateway::restore_provenance(&mut message, &provenance);
     from_json::dynamic(of, &message, at)
 }
 
@@ -85,7 +85,7 @@ pub(super) fn read(
 pub(super) fn write(received: ReceivedMessage, parked_at_ms: u64) -> Json {
     let ReceivedMessage { offset, attempt, published_at_ms, lease_token, message, partition } = received;
     let message = message.unwrap_or_default();
-    let provenance = gateway::provenance(&message);
+    let provenance = Provenance::from(message.clone());
     let amqp = skein_amqp::arguments::from_properties(&message.amqp_properties);
     let headers = message.headers.iter().map(|(name, value)| (name.as_str(), bytes(value)));
     let optional = [

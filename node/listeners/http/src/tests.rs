@@ -228,7 +228,12 @@ fn a_message_can_be_published_as_it_was_read() {
         "body": {"hex": "ff00"}, "key": "k", "ttl_ms": 5}"#;
     assert_eq!(write(&plain), json(expected));
     let kafka = Some(KafkaRecord { timestamp_ms: 7, ..KafkaRecord::default() });
-    let foreign = Message { amqp_properties: vec![0, 0].into(), kafka, ..plain.clone() };
+    let foreign = Message {
+        amqp_properties: vec![0, 0].into(),
+        amqp1_sections: "sections".into(),
+        kafka,
+        ..plain.clone()
+    };
     for message in [plain, foreign, Message { tombstone: true, ..Message::default() }] {
         let again = published("", &[AS_JSON], &write(&message).to_string());
         assert_eq!(again[0].encode_to_vec(), message.encode_to_vec());

@@ -15,7 +15,7 @@ use skein_node_service_base::{
 use skein_node_service_writer::PublishService;
 use skein_node_shard::{
     DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
-    dead_letters::{RouteOutcome, RoutedLetters},
+    dead_letters::{RouteOutcome, RoutedBatch, RoutedLetters},
 };
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
@@ -53,6 +53,13 @@ impl InternalClient for Service {
     fn route(
         &self,
         letters: RoutedLetters,
+    ) -> BoxFuture<'static, Result<Vec<RouteOutcome>, InternalClientError>> {
+        self.route_batch(letters.convert())
+    }
+
+    fn route_batch(
+        &self,
+        letters: RoutedBatch,
     ) -> BoxFuture<'static, Result<Vec<RouteOutcome>, InternalClientError>> {
         RouteFollower { handles: Arc::clone(&self.parts.handles), publishing: self.parts.publishing.clone() }
             .follow(letters)

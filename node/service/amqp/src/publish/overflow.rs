@@ -7,7 +7,7 @@ use std::{iter, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message as _;
-use skein_amqp::dead_letter::{delay_by_header, record_death};
+use skein_amqp::dead_letter::{add_death, apply_delay_header};
 use skein_node_core::{
     batch,
     broker::{DeadLetterRoute, Outcome},
@@ -52,13 +52,13 @@ fn dead_letter(shared: &Arc<SharedProducers>, source: &QueueRef, route: &DeadLet
             }
             return;
         }
-        record_death(&mut message, queue, REASON_OVERFLOW, shared.handles.clock.wall_ms());
+        add_death(&mut message, queue, REASON_OVERFLOW, shared.handles.clock.wall_ms());
         message.topic.clone_from(&route.topic);
         if let Some(key) = &route.key {
             (message.key, message.extra_keys) = (key.clone(), Vec::new());
         }
         if is_delayed {
-            delay_by_header(&mut message);
+            apply_delay_header(&mut message);
         }
         let encoded = message.encode_to_vec();
         shared.resolver.with_catalog(|catalog| match route.topic.is_empty() {

@@ -25,6 +25,9 @@ use super::{
 };
 use crate::DeadLetterSources;
 
+/// How far ahead a time of delivery may be: a day less than a leader accepts, as its clock may be behind.
+const SCHEDULE_MS_MAX: u64 = skein_proto::limits::DELAY_MS_MAX - 86_400_000;
+
 /// A client whose input is never drained has its messages counted for its connection after this many.
 const UNCOUNTED_MAX: u64 = 256;
 
@@ -99,7 +102,9 @@ impl Publisher {
     ) -> Result<bool, Error> {
         let entry = self.outbox.staging.entry();
         // Here, so that the batch which it will share is not refused for it.
-        let limits = MessageLimits::up_to(self.shared.handles.message_bytes_max);
+        let handles = &self.shared.handles;
+        let deliver_at_ms_max = handles.clock.wall_ms() + SCHEDULE_MS_MAX;
+        let limits = MessageLimits { deliver_at_ms_max, ..MessageLimits::up_to(handles.message_bytes_max) };
         batch::check_with(entry, &limits, Allowances::new(None, FeatureLevel::AMQP))
             .map_err(errors::from_batch)?;
         if self.routes.is_paced() {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use skein_amqp::dead_letter::{delay_by_header, is_cycle};
+use skein_amqp::dead_letter::{apply_delay_header, is_cycle};
 use skein_node_core::batch;
 use skein_node_service_base::{
     Error, NodeHandles, RequestContext, resolver::Resolver, topic_routing::queues_named,
@@ -13,7 +13,7 @@ use skein_node_service_base::{
 use skein_node_service_writer::PublishService;
 use skein_node_shard::{
     DeadLetterBatch, InternalClientError,
-    dead_letters::{RouteOutcome, RoutedLetters, send_wait_max},
+    dead_letters::{RouteOutcome, RoutedBatch, send_wait_max},
 };
 use skein_proto::{
     ids::QueueId,
@@ -58,7 +58,7 @@ impl RouteFollower {
     /// Returns the fate of each letter. After an error, some queues may have stored some of them.
     pub(super) async fn follow(
         self,
-        mut letters: RoutedLetters,
+        mut letters: RoutedBatch,
     ) -> Result<Vec<RouteOutcome>, InternalClientError> {
         let resolver = Resolver::new(&self.handles);
         let mut plan = self.plan(&mut letters);
@@ -99,7 +99,7 @@ impl RouteFollower {
         Ok(outcomes.collect())
     }
 
-    fn plan(&self, letters: &mut RoutedLetters) -> Plan {
+    fn plan(&self, letters: &mut RoutedBatch) -> Plan {
         let catalog = self.handles.groups.catalog().replica();
         let topic = names::qualify(&letters.namespace, &letters.topic);
         let is_delayed =
@@ -109,7 +109,7 @@ impl RouteFollower {
         let mut queues = Vec::new();
         for (position, (_, message)) in letters.messages.iter_mut().enumerate() {
             if is_delayed {
-                delay_by_header(message);
+                apply_delay_header(message);
             }
             let batch = Bytes::from(MessageBatch { messages: vec![message.clone()] }.encode_to_vec());
             let encoded = batch::encoded_messages(&batch).next().map_or(&[][..], |(_, encoded)| encoded);
@@ -145,7 +145,7 @@ impl RouteFollower {
         &self,
         queue: QueueId,
         target: &Target,
-        letters: &RoutedLetters,
+        letters: &RoutedBatch,
         plan: &Plan,
     ) -> Result<Vec<usize>, InternalClientError> {
         let is_full = |error: &Error| match error.reason_code() {

@@ -62,7 +62,7 @@ fn text<'a>(message: &'a Message, header: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use skein_amqp::dead_letter::record_death;
+    use skein_amqp::dead_letter::add_death;
 
     use super::*;
 
@@ -102,7 +102,7 @@ mod tests {
         let published = Message { topic, key, extra_keys, ..Message::default() };
         let mut message = published.clone();
         for queue in ["jobs", "retry", "jobs"] {
-            record_death(&mut message, queue, "rejected", 1);
+            add_death(&mut message, queue, "rejected", 1);
             (message.topic, message.key, message.extra_keys) = ("dlx".to_owned(), "dead".into(), Vec::new());
         }
         assert_eq!(origin(&message), Some("jobs"));
