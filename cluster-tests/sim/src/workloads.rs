@@ -65,7 +65,7 @@ pub(crate) async fn run(cx: &Clients) -> Result<()> {
 async fn run_until_healed(cx: &Clients) -> Result<()> {
     let drawn = cx.world.work.iter().map(|work| {
         let workload = match work {
-            Work::Amqp => amqp::run(cx).boxed_local(),
+            Work::Amqp | Work::Amqp1 => amqp::run(cx).boxed_local(),
             Work::AmqpOperator => amqp::operator_actions::run(cx).boxed_local(),
             Work::Kafka => kafka::run(cx).boxed_local(),
             Work::KafkaGroups => kafka_groups::run(cx).boxed_local(),

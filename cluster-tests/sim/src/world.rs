@@ -53,7 +53,7 @@ const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
 /// How many segments of messages are kept if a disk is small, so that it fills.
 const BACKLOG_SEGMENTS: u64 = 6;
 
-/// The seeds up to this one are regression tests, and draw no archive.
+/// The seeds up to this one are regression tests, and draw neither an archive nor AMQP 1.0.
 const FIXED_SEEDS: u64 = 40;
 
 #[derive(Debug, Clone)]
@@ -116,6 +116,8 @@ pub(crate) enum Work {
     History,
     // It takes the place of `Backup`, whose queues it uses.
     Archive,
+    // It takes the place of `Amqp`, and draws the version of the protocol for each connection.
+    Amqp1,
 }
 
 /// Choices that replace those of the seed.
@@ -230,6 +232,12 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     }
     if world.work.contains(&Work::Archive) {
         world.work.retain(|work| *work != Work::Backup);
+    }
+    if is_open && seed > FIXED_SEEDS && takes_work && world.work.contains(&Work::Amqp) {
+        world.work.push(Work::Amqp1);
+    }
+    if world.work.contains(&Work::Amqp1) {
+        world.work.retain(|work| *work != Work::Amqp);
     }
     if world.archive.is_some() && overrides.script.is_none() {
         let mut schedule = Schedule::new(random, world.nodes);
@@ -372,7 +380,9 @@ impl Work {
             | Self::KafkaTransactions
             | Self::Transactions
             | Self::KafkaShares => THIRD_RELEASE,
-            Self::AmqpOperator | Self::Poison | Self::History | Self::Archive => FeatureLevel::NEWEST,
+            Self::AmqpOperator | Self::Poison | Self::History | Self::Archive | Self::Amqp1 => {
+                FeatureLevel::NEWEST
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 mod connection;
 mod history;
 pub(super) mod operator_actions;
+mod v1;
 
 use std::{
     cell::RefCell,
@@ -13,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use skein_amqp::{
     AMQPClass, Ack, Payload,
     protocol::{
@@ -31,7 +32,7 @@ use self::{
     connection::Connection,
     history::{Channel, Delivery, History, State},
 };
-use crate::{clients::Clients, system, trace};
+use crate::{clients::Clients, network::Host, system, trace, world::Work};
 
 const EXCHANGE: &str = "amqp.in";
 const DEAD_EXCHANGE: &str = "amqp.rejected";
@@ -62,10 +63,10 @@ enum Role {
 }
 
 /// A client during one connection.
-struct Session<'a> {
+struct Session<'a, C> {
     cx: &'a Clients,
     history: &'a RefCell<History>,
-    connection: Connection,
+    connection: C,
     channel: usize,
     ends_at: Duration,
     /// The delivery tag of the last confirm or delivery.
@@ -87,7 +88,9 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     workload.must_redeclare = cx.faults.iter().any(|fault| fault.during.start <= system::now());
     let working = async {
         let roles = [Role::Publisher; 2].into_iter().chain((!is_single_active).then_some(Role::Getter));
-        try_join_all(roles.map(|role| workload.client(role))).await?;
+        let drains =
+            async { if workload.has_v1() { Box::pin(workload.check_drains()).await } else { Ok(()) } };
+        try_join(try_join_all(roles.map(|role| workload.client(role))), drains).await?;
         cx.retry("draining", async || workload.drained().await).await
     };
     let [work, copy, dead] = tokio::select! {
@@ -127,6 +130,10 @@ pub(super) async fn pause(cx: &Clients) {
 }
 
 impl Workload<'_> {
+    fn has_v1(&self) -> bool {
+        self.cx.world.work.contains(&Work::Amqp1)
+    }
+
     async fn declare(&self, connection: &mut Connection) -> Result<()> {
         for name in [EXCHANGE, DEAD_EXCHANGE] {
             let declare =
@@ -163,22 +170,47 @@ impl Workload<'_> {
     }
 
     async fn connect(&self, role: Role) -> Result<()> {
-        let (cx, history, node) = (self.cx, &self.history, rand::random_range(1..=self.cx.world.nodes));
-        let mut connection = Connection::open(&cx.network, node).await?;
-        if self.must_redeclare && role == Role::Publisher {
+        let (network, node) = (&self.cx.network, rand::random_range(1..=self.cx.world.nodes));
+        let must_declare = self.must_redeclare && role == Role::Publisher;
+        if self.has_v1() && rand::random_ratio(2, 3) {
+            if must_declare {
+                self.declare(&mut Connection::open(network, node).await?).await?;
+            }
+            let connection = v1::Connection::open(network, node).await?;
+            return self
+                .record(role, node, connection, async |it| {
+                    Box::pin(it.play(role, self.is_single_active)).await
+                })
+                .await;
+        }
+        let mut connection = Connection::open(network, node).await?;
+        if must_declare {
             self.declare(&mut connection).await?;
         }
+        self.record(role, node, connection, async |session| match role {
+            Role::Publisher => session.publish().await,
+            Role::Consumer => session.consume().await,
+            Role::Getter => session.get().await,
+        })
+        .await
+    }
+
+    /// Runs a client on a connection, which becomes a channel of the history.
+    async fn record<C>(
+        &self,
+        role: Role,
+        node: Host,
+        connection: C,
+        play: impl AsyncFnOnce(&mut Session<'_, C>) -> Result<()>,
+    ) -> Result<()> {
+        let (cx, history) = (self.cx, &self.history);
         let (channel, now) = (history.borrow().channels.len(), system::now());
         history.borrow_mut().channels.push(Channel { node, during: now..Duration::MAX, broken_by: None });
         let ends_at = rand::random_range(now..now + CHANNEL_LIFE_MAX);
         let mut session =
             Session { cx, history, connection, channel, ends_at, last_tag: 0, held: BTreeMap::new() };
         trace::note(format_args!("client: AMQP channel {channel} is a {role:?} on node {node}"));
-        let ended = match role {
-            Role::Publisher => session.publish().await,
-            Role::Consumer => session.consume().await,
-            Role::Getter => session.get().await,
-        };
+        let ended = play(&mut session).await;
         let broken_by = ended.as_ref().err().map(ToString::to_string);
         trace::note(format_args!(
             "client: AMQP channel {channel}: {}",
@@ -215,11 +247,61 @@ impl Workload<'_> {
     }
 }
 
-impl Session<'_> {
+impl<C> Session<'_, C> {
     fn goes_on(&self) -> bool {
         self.cx.is_running() && system::now() < self.ends_at
     }
 
+    fn draw_burst(&self) -> Range<usize> {
+        let published = &mut self.history.borrow_mut().published;
+        let messages = published.len()..published.len() + rand::random_range(1..=5);
+        published.resize(messages.end, self.channel);
+        messages
+    }
+
+    fn hold(&mut self, tag: u64, message: usize, is_redelivered: bool) -> Result<()> {
+        let delivery = Delivery {
+            message,
+            channel: self.channel,
+            at: system::now(),
+            is_redelivered,
+            state: State::Held,
+        };
+        let deliveries = &mut self.history.borrow_mut().deliveries;
+        let is_held = self.held.values().any(|index| deliveries[*index].message == message);
+        ensure!(!is_held, "a channel got a message that it holds: {delivery:?}");
+        self.held.insert(tag, deliveries.len());
+        deliveries.push(delivery);
+        Ok(())
+    }
+
+    /// Records new states for most unacked messages, and returns them by tag. No message is both acked and rejected, so
+    /// its outcome is known whichever settlement takes effect.
+    fn draw_settlements(&mut self) -> Vec<(u64, State)> {
+        let sometimes = || self.cx.is_running() && rand::random_ratio(1, 8);
+        let mut settlements = Vec::new();
+        for (tag, index) in self.held.extract_if(.., |_, _| !sometimes()) {
+            let delivery = &mut self.history.borrow_mut().deliveries[index];
+            delivery.state = if sometimes() {
+                State::Requeued(system::now())
+            } else if delivery.message.is_multiple_of(REJECT_EVERY) {
+                State::Rejected
+            } else {
+                State::Acked
+            };
+            settlements.push((tag, delivery.state));
+        }
+        settlements
+    }
+
+    fn give_up_held(&self) {
+        for index in self.held.values() {
+            self.history.borrow_mut().deliveries[*index].state = State::Requeued(system::now());
+        }
+    }
+}
+
+impl Session<'_, Connection> {
     /// Publishes bursts. A `commit-ok` and a `close-ok` count as confirms. No fault excuses a nack or a return.
     async fn publish(&mut self) -> Result<()> {
         if rand::random_ratio(1, 5) {
@@ -258,9 +340,7 @@ impl Session<'_> {
     }
 
     fn burst(&mut self) -> Range<usize> {
-        let published = &mut self.history.borrow_mut().published;
-        let messages = published.len()..published.len() + rand::random_range(1..=5);
-        published.resize(messages.end, self.channel);
+        let messages = self.draw_burst();
         for message in messages.clone() {
             self.connection.publish(EXCHANGE, message.to_string());
         }
@@ -314,46 +394,25 @@ impl Session<'_> {
 
     async fn receive(&mut self, tag: u64, is_redelivered: bool) -> Result<()> {
         let message = self.connection.body().await?.parse()?;
-        let delivery = Delivery {
-            message,
-            channel: self.channel,
-            at: system::now(),
-            is_redelivered,
-            state: State::Held,
-        };
-        ensure!(tag == self.last_tag + 1, "the tag {tag} follows {}: {delivery:?}", self.last_tag);
+        ensure!(tag == self.last_tag + 1, "the tag {tag} of message {message} follows {}", self.last_tag);
         self.last_tag = tag;
-        let deliveries = &mut self.history.borrow_mut().deliveries;
-        let is_held = self.held.values().any(|index| deliveries[*index].message == message);
-        ensure!(!is_held, "a channel got a message that it holds: {delivery:?}");
-        self.held.insert(tag, deliveries.len());
-        deliveries.push(delivery);
-        Ok(())
+        self.hold(tag, message, is_redelivered)
     }
 
-    /// Settles most unacked messages. No message is both acked and rejected, so its outcome is known whichever
-    /// settlement takes effect.
     fn settle(&mut self) {
-        let sometimes = || self.cx.is_running() && rand::random_ratio(1, 8);
-        for (delivery_tag, index) in self.held.extract_if(.., |_, _| !sometimes()) {
-            let delivery = &mut self.history.borrow_mut().deliveries[index];
-            let (state, method) = if sometimes() {
-                let nack = basic::Nack { delivery_tag, multiple: false, requeue: true };
-                (State::Requeued(system::now()), Basic::Nack(nack))
-            } else if delivery.message.is_multiple_of(REJECT_EVERY) {
-                (State::Rejected, Basic::Reject(basic::Reject { delivery_tag, requeue: false }))
-            } else {
-                (State::Acked, Basic::Ack(basic::Ack { delivery_tag, multiple: false }))
-            };
-            delivery.state = state;
-            self.connection.send(&AMQPClass::Basic(method));
+        for (delivery_tag, state) in self.draw_settlements() {
+            self.connection.send(&AMQPClass::Basic(match state {
+                State::Requeued(_) => {
+                    Basic::Nack(basic::Nack { delivery_tag, multiple: false, requeue: true })
+                }
+                State::Rejected => Basic::Reject(basic::Reject { delivery_tag, requeue: false }),
+                _ => Basic::Ack(basic::Ack { delivery_tag, multiple: false }),
+            }));
         }
     }
 
     async fn close(&mut self) -> Result<()> {
-        for index in self.held.values() {
-            self.history.borrow_mut().deliveries[*index].state = State::Requeued(system::now());
-        }
+        self.give_up_held();
         self.connection.close().await
     }
 }

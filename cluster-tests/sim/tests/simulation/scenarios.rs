@@ -101,6 +101,14 @@ fn a_cluster_at_the_level_of_each_earlier_release_loses_its_leader_and_is_raised
     }
 }
 
+#[test]
+fn clients_of_both_amqp_versions_share_queues_while_the_leader_crashes() {
+    let run = Run::script("crash:2:9000..12000 --work amqp1 --seeds 2");
+    for path in ["confirms", "deliveries in several frames", "drains judged", "releases"] {
+        assert!(run.count(&format!("AMQP 1.0 {path}")) > 0, "no {path}: {}", run.0);
+    }
+}
+
 /// No node relays, so Raft has to cope by itself. A node that both reach may be elected once.
 #[test]
 fn two_that_hear_only_a_third_do_not_depose_each_other_for_ever() {

@@ -30,7 +30,7 @@ fn seeds_31_to_40_pass() {
 
 #[test]
 fn a_seed_with_every_workload_repeats_exactly() {
-    let work = "amqp,kafka,kafka-groups,compaction,topics,partitions,groups,limits,redrive,backup,reads,\
+    let work = "amqp1,kafka,kafka-groups,compaction,topics,partitions,groups,limits,redrive,backup,reads,\
                 kafka-transactions,transactions,kafka-shares,amqp-operator,poison";
     let hash = |seed| {
         let Run(output) = Run::of(&format!("--seed {seed} --nodes 3 --work {work}"));

@@ -26,10 +26,10 @@ use crate::{
 };
 
 const CHANNEL: u16 = 1;
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// After this time without an answer, the client tries another node.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Connection {
     socket: Box<dyn Socket>,

@@ -108,7 +108,7 @@ impl History {
 
 impl Channel {
     /// Whether at most one node had faults while the channel was open, and it was not the channel's node.
-    fn is_spared(&self, cx: &Clients) -> bool {
+    pub(super) fn is_spared(&self, cx: &Clients) -> bool {
         let mut faulty = BTreeSet::new();
         for fault in cx.faults.iter().filter(|fault| fault.during.start <= self.during.end) {
             let Some(unhealthy) = fault.unhealthy() else { continue };
