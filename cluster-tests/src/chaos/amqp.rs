@@ -3,6 +3,8 @@
 //! AMQP has no offsets, so the history records each message's uuid instead. When the run ends, the queue, which retains
 //! every message, is browsed to replace the uuids by offsets. The checks are then the same as for any queue.
 
+mod v1;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -11,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use lapin::{
     BasicProperties, Channel, Confirmation, Connection,
@@ -30,7 +33,7 @@ use crate::{
     amqp,
     cluster::Cluster,
     history::{History, Outcome, Reader, SettlementKind},
-    recorder::Recorder,
+    recorder::{Call, Recorder},
     replicas,
     rules::MessageOptions,
     stamp::{self, Identity},
@@ -39,9 +42,6 @@ use crate::{
 };
 
 const QUEUE: &str = "amqp";
-
-/// The number of publishers, and also of consumers.
-const CLIENTS: u64 = 2;
 
 const BURST_EVERY: Duration = Duration::from_millis(20);
 const BURST_MESSAGES_MAX: u64 = 10;
@@ -105,10 +105,10 @@ impl AmqpWorkload {
         });
         let stop_publishing = watch::Sender::new(false);
         let mut publishers = JoinSet::new();
-        for _ in 0..CLIENTS {
-            publishers.spawn(member().publish(stop_publishing.subscribe()));
-            consumers.spawn(member().consume());
-        }
+        publishers.spawn(member().publish(stop_publishing.subscribe()));
+        consumers.spawn(member().consume());
+        publishers.spawn(v1::publish(member(), stop_publishing.subscribe()));
+        consumers.spawn(v1::consume(member()));
         Ok(Self { client, recorder: recorder.clone(), stop_publishing, publishers, consumers })
     }
 
@@ -137,12 +137,38 @@ impl AmqpWorkload {
 }
 
 impl Member {
+    fn login(&self) -> (&'static str, String) {
+        self.secrets
+            .as_ref()
+            .map_or_else(|| ("guest", "guest".to_owned()), |secrets| (USER, secrets.password()))
+    }
+
+    /// Records that a publish begins, and returns it with the message's uuid and body.
+    fn draw_message(&mut self, sequence: &mut u64) -> (Call, u64, Bytes) {
+        *sequence += 1;
+        let uuid = self.random.next_u64();
+        let identity = Identity { queue: QUEUE.to_owned(), producer: self.number, sequence: *sequence, uuid };
+        let body = stamp::seal(&identity, self.random.random_range(0..=BODY_BYTES_MAX));
+        (self.recorder.publish_invoked(identity, MessageOptions::default()), uuid, body)
+    }
+
+    /// Records a delivery, and the settlement that the caller must send.
+    fn draw_settlement(&mut self, body: &[u8], is_redelivered: bool) -> SettlementKind {
+        let (who, identity) = ((&reader(), self.number), stamp::open(body));
+        let uuid = identity.as_ref().map_or(0, |identity| identity.uuid);
+        self.recorder.delivered(who, uuid, 1 + u32::from(is_redelivered), identity);
+        let is_nack = !is_redelivered && self.random.random_range(0..100) < NACK_PERCENT;
+        let kind = if is_nack { SettlementKind::Nack } else { SettlementKind::Ack };
+        // AMQP has no reply to a settlement, so the outcomes stay unknown.
+        let _unanswered = self.recorder.settle_invoked(who, uuid, kind);
+        kind
+    }
+
     async fn connect(&mut self) -> (Connection, Channel) {
         loop {
             let address = self.addresses.choose(&mut self.random).expect("a cluster has nodes");
-            let login = self.secrets.as_ref().map(|secrets| format!("{USER}:{}", secrets.password()));
-            let url =
-                format!("amqp://{}@{address}/%2f?heartbeat=2", login.as_deref().unwrap_or("guest:guest"));
+            let (user, password) = self.login();
+            let url = format!("amqp://{user}:{password}@{address}/%2f?heartbeat=2");
             let opening = async {
                 let connection = amqp::connect_to(&url).await?;
                 let channel = amqp::confirming_channel(&connection).await?;
@@ -171,12 +197,7 @@ impl Member {
     async fn burst(&mut self, channel: &Channel, sequence: &mut u64) -> Result<bool> {
         let mut sent = Vec::new();
         for _ in 0..self.random.random_range(1..=BURST_MESSAGES_MAX) {
-            *sequence += 1;
-            let uuid = self.random.next_u64();
-            let identity =
-                Identity { queue: QUEUE.to_owned(), producer: self.number, sequence: *sequence, uuid };
-            let body = stamp::seal(&identity, self.random.random_range(0..=BODY_BYTES_MAX));
-            let call = self.recorder.publish_invoked(identity, MessageOptions::default());
+            let (call, uuid, body) = self.draw_message(sequence);
             let mandatory = BasicPublishOptions { mandatory: true, immediate: false };
             let confirm =
                 channel.basic_publish("".into(), QUEUE.into(), mandatory, &body, BasicProperties::default());
@@ -205,20 +226,14 @@ impl Member {
 
     async fn consume_on(&mut self, channel: &Channel) -> Result<()> {
         channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
-        let (options, reader) = (BasicConsumeOptions::default(), reader());
+        let options = BasicConsumeOptions::default();
         let mut deliveries =
             channel.basic_consume(QUEUE.into(), "".into(), options, FieldTable::default()).await?;
         while let Some(delivery) = deliveries.next().await {
-            let (delivery, who) = (delivery?, (&reader, self.number));
-            let identity = stamp::open(&delivery.data);
-            let uuid = identity.as_ref().map_or(0, |identity| identity.uuid);
-            self.recorder.delivered(who, uuid, 1 + u32::from(delivery.redelivered), identity);
-            // AMQP has no reply to a settlement, so the outcomes stay unknown.
-            if !delivery.redelivered && self.random.random_range(0..100) < NACK_PERCENT {
-                let _unanswered = self.recorder.settle_invoked(who, uuid, SettlementKind::Nack);
+            let delivery = delivery?;
+            if self.draw_settlement(&delivery.data, delivery.redelivered) == SettlementKind::Nack {
                 delivery.nack(BasicNackOptions { multiple: false, requeue: true }).await?;
             } else {
-                let _unanswered = self.recorder.settle_invoked(who, uuid, SettlementKind::Ack);
                 delivery.ack(BasicAckOptions::default()).await?;
             }
         }
