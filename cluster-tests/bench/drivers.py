@@ -147,7 +147,7 @@ class SkeinSolo(SkeinGrpc):
 
 class ByAmqp(Driver):
     def arguments(self, system: str, load: Load) -> list[str]:
-        return load.arguments()
+        return [*load.arguments(), *(["--amqp1"] if load.is_amqp1 else [])]
 
     def launch(self, arguments: list[str], span: Span) -> Generator:
         command = [str(self.programs.amqp_load), *arguments, *span.arguments(), "--marks", "--delete", "--nodes"]

@@ -37,6 +37,8 @@ class Load:
     rate: int = 0
     bindings: int = 0
     has_connection_per_client: bool = False
+    # Speaks AMQP 1.0, so only the systems of `BY_AMQP` take it.
+    is_amqp1: bool = False
     # Runs only if `--loads` names it.
     is_optional: bool = False
     # How many spans it is measured for. A node that confirms in bursts, seconds apart, needs more than one.
@@ -71,6 +73,10 @@ LOADS = (
     TOPIC,
     TOPIC_400,
     TOPIC_4000,
+    *(
+        replace(load, key=f"{load.key}-amqp1", title=f"{load.title}, AMQP 1.0", is_amqp1=True, is_optional=True)
+        for load in (SINGLE, SMALL, LARGE)
+    ),
 )
 
 BY_KAFKA, BY_AMQP = ("skein-kafka", "kafka"), ("skein-amqp", "rabbitmq")

@@ -13,7 +13,7 @@ from pika.exceptions import AMQPError
 import vanishing
 from drivers import Driver, Span
 from harness import cpu_seconds, resident_kib
-from loads import ALL_TOOL_LOADS, LARGE, LOADS, MANY, SINGLE, SMALL, TOOL_LOADS, Load, Options, ToolLoad
+from loads import ALL_TOOL_LOADS, BY_AMQP, LARGE, LOADS, MANY, SINGLE, SMALL, TOOL_LOADS, Load, Options, ToolLoad
 from peer_tools import ToolRun
 from progress import is_steady
 from results import FAILED, MEMORY, MEMORY_AT_ONCE, NO_COUNTERPART, TIMED_OUT, VANISH, WARM_UP, Report, System, value
@@ -86,7 +86,7 @@ class Measurement:
         # Loads that differ only in what this generator has no option for are run once.
         done: dict[str, Report] = {}
         warm_up = self.options.warm_up * (JVM_FACTOR if self.driver.jvm_share else 1)
-        for load in loads:
+        for load in (load for load in loads if system in BY_AMQP or not load.is_amqp1):
             begun, work = time.monotonic(), str(self.driver.arguments(system, load))
             if work not in done:
                 done[work] = self.attempt(system, load, Span(self.name(), warm_up, self.options.seconds * load.spans))

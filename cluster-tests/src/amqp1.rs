@@ -28,7 +28,7 @@ pub use self::{
     session::{Event, Link, Session},
 };
 
-const READ_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 128 << 10;
 
 /// A connection.
 pub struct Client<S> {

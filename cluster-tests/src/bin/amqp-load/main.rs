@@ -4,6 +4,7 @@
 
 mod client;
 mod queues;
+mod roles;
 
 use std::{
     collections::VecDeque,
@@ -14,10 +15,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use clap::Parser;
-use skein_amqp::{Ack, Payload, Published, encode};
 use tokio::{
     io::AsyncReadExt as _,
     task::{self, JoinHandle, JoinSet},
@@ -25,12 +25,10 @@ use tokio::{
 };
 
 use self::{
-    client::{Client, FRAMING},
+    client::Client,
     queues::Queues,
+    roles::{Consumer, Publisher},
 };
-
-/// Encoded message properties that set only `delivery_mode` 2.
-const PERSISTENT: &[u8] = &[0x10, 0, 2];
 
 /// How long to wait for a confirm after the measured span. A failover takes less.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -41,6 +39,9 @@ struct Arguments {
     /// The nodes. Queues are assigned to them round-robin, and each is declared and used through its node.
     #[arg(long, value_delimiter = ',', required = true)]
     nodes: Vec<SocketAddr>,
+    /// Publish and consume over AMQP 1.0. Queues are still declared over 0-9-1.
+    #[arg(long, conflicts_with_all = ["bindings", "idle"])]
+    amqp1: bool,
     /// The prefix of the queue names.
     #[arg(long, default_value = "load")]
     name: String,
@@ -148,17 +149,16 @@ async fn start(arguments: &Arguments, tally: &SharedTally) -> Result<JoinSet<Res
         tasks.spawn(consume(queues.consumer(index).await?, tally.clone()));
     }
     let count = arguments.producers.unwrap_or(arguments.queues.try_into()?);
+    let body = Bytes::from(vec![b'x'; arguments.size]);
     for index in 0..count {
-        publishers.push(queues.publisher(index as usize).await?);
+        publishers.push(queues.publisher(index as usize, &body).await?);
     }
-    let (body, started) = (Bytes::from(vec![b'x'; arguments.size]), Instant::now());
-    for (index, (client, destinations)) in (0..).zip(publishers) {
-        let message = |to| Published::new(to, Bytes::from_static(PERSISTENT), body.clone());
-        let messages = destinations.into_iter().map(message).collect();
+    let started = Instant::now();
+    for (index, client) in (0..).zip(publishers) {
         // Publishers are staggered, so that messages do not come in bursts.
         let step = arguments.rate.map(|rate| Duration::from_secs(1) / rate.get());
         let pace = step.map(|step| Pace { due: started + step * index, interval: step * count });
-        tasks.spawn(publish(client, messages, arguments.window, pace, tally.clone()));
+        tasks.spawn(publish(client, arguments.window, pace, tally.clone()));
     }
     Ok(tasks)
 }
@@ -200,20 +200,18 @@ async fn measure(arguments: &Arguments, tally: &SharedTally) -> Result<serde_jso
 }
 
 async fn publish(
-    mut client: Client,
-    messages: Vec<Published>,
+    mut client: Publisher,
     window: usize,
     mut pace: Option<Pace>,
     tally: SharedTally,
 ) -> Result<()> {
-    // When each message from `first_tag` on was due; `None` once it is confirmed.
-    let (mut sent, mut first_tag) = (VecDeque::new(), 1);
-    let mut messages = messages.iter().cycle();
+    // When each message from `first` on was due; `None` once it is confirmed.
+    let (mut sent, mut first) = (VecDeque::new(), 0);
     let mut timer = None;
     loop {
         let now = Instant::now();
         while sent.len() < window && pace.is_none_or(|pace| pace.due <= now) {
-            encode::publish(&mut client.output, FRAMING, messages.next().context("there is no destination")?);
+            client.push(first + sent.len());
             sent.push_back(Some(pace.map_or(now, |pace| pace.due)));
             pace = pace.map(|pace| Pace { due: pace.due + pace.interval, ..pace });
         }
@@ -229,16 +227,14 @@ async fn publish(
             None => client.receive().await?,
         }
         let (now, mut tally) = (Instant::now(), tally.lock());
-        while let Some(frame) = client.next_frame()? {
-            let Payload::Ack(Ack { delivery_tag, multiple }) = frame else { bail!("no confirm: {frame:?}") };
-            let last = usize::try_from(delivery_tag - first_tag)?;
-            let confirmed = sent.range_mut(if multiple { 0 } else { last }..=last);
+        while let Some(numbers) = client.next_confirm()? {
+            let confirmed = sent.range_mut(numbers.start().saturating_sub(first)..=numbers.end() - first);
             tally.confirm_times.extend(confirmed.filter_map(Option::take).map(|at| now - at));
             let gap = now - tally.last_confirm.replace(now).unwrap_or(now);
             tally.gap_max = tally.gap_max.max(gap);
         }
         while sent.pop_front_if(|at| at.is_none()).is_some() {
-            first_tag += 1;
+            first += 1;
         }
     }
 }
@@ -248,16 +244,9 @@ fn sleep_precisely(due: Instant) -> JoinHandle<()> {
     task::spawn_blocking(move || thread::sleep(due.saturating_duration_since(Instant::now())))
 }
 
-/// Acks each message individually, as most applications do.
-async fn consume(mut client: Client, tally: SharedTally) -> Result<()> {
+async fn consume(mut client: Consumer, tally: SharedTally) -> Result<()> {
     loop {
-        client.exchange().await?;
-        let mut tally = tally.lock();
-        while let Some(frame) = client.next_frame()? {
-            if let Payload::Deliver(deliver) = frame {
-                encode::ack(&mut client.output, FRAMING.channel, deliver.delivery_tag, false);
-                tally.consumed += 1;
-            }
-        }
+        let count = client.consume().await?;
+        tally.lock().consumed += count;
     }
 }

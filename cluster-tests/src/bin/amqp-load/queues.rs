@@ -3,15 +3,21 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
+use bytes::Bytes;
 use skein_amqp::{
-    AMQPClass, Publish,
+    AMQPClass, Publish, Published,
     protocol::{basic, confirm, exchange, queue},
     types::{AMQPValue, FieldTable},
 };
 
-use crate::{Arguments, client::Client};
+use crate::{
+    Arguments,
+    client::Client,
+    roles::{Consumer, PREFETCH, Publisher},
+};
 
-const PREFETCH: u16 = 2_000;
+/// Encoded message properties that set only `delivery_mode` 2.
+const PERSISTENT: &[u8] = &[0x10, 0, 2];
 
 /// The queues of a load. Each is declared through, and used at, one node.
 pub(crate) struct Queues<'a>(pub(crate) &'a Arguments);
@@ -57,8 +63,10 @@ impl Queues<'_> {
         Ok(())
     }
 
-    /// Returns a publisher, and the destinations that it publishes to in turn.
-    pub(crate) async fn publisher(&self, index: usize) -> Result<(Client, Vec<Publish>)> {
+    pub(crate) async fn publisher(&self, index: usize, body: &Bytes) -> Result<Publisher> {
+        if self.0.amqp1 {
+            return Publisher::connect_v1(self.node(index), &self.name(index), body).await;
+        }
         let mut client = Client::connect(self.node(index), 1 << 10).await?;
         client.call(&AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default()))).await?;
         let routed = |number| Publish {
@@ -70,16 +78,20 @@ impl Queues<'_> {
             Some(bindings) => (0..bindings.get()).map(routed).collect(),
             None => vec![Publish { routing_key: self.name(index).into(), ..Publish::default() }],
         };
-        Ok((client, destinations))
+        let message = |to| Published::new(to, Bytes::from_static(PERSISTENT), body.clone());
+        Ok(Publisher::V0(client, destinations.into_iter().map(message).collect()))
     }
 
-    pub(crate) async fn consumer(&self, index: usize) -> Result<Client> {
+    pub(crate) async fn consumer(&self, index: usize) -> Result<Consumer> {
+        if self.0.amqp1 {
+            return Consumer::connect_v1(self.node(index), &self.name(index)).await;
+        }
         let mut client = Client::connect(self.node(index), 1 << 17).await?;
         let qos = basic::Qos { prefetch_count: PREFETCH, global: false };
         client.call(&AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
         let subscribe = basic::Consume { queue: self.name(index).into(), ..Default::default() };
         client.call(&AMQPClass::Basic(basic::AMQPMethod::Consume(subscribe))).await?;
-        Ok(client)
+        Ok(Consumer::V0(client))
     }
 
     async fn connect_to_all(&self) -> Result<Vec<Client>> {
