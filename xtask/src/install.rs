@@ -16,9 +16,10 @@ use crate::{
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The crates that are published.
-const CRATES: [&str; 30] = [
+const CRATES: [&str; 31] = [
     "skein-proto",
     "skein-amqp",
+    "skein-amqp1",
     "skein-kafka",
     "skein-coordinator",
     "skein-client",
