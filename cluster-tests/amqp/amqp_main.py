@@ -8,6 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import amqp1_apps
 import applications
 import differential
 import frozen_amqp
@@ -55,6 +56,8 @@ def parse() -> argparse.Namespace:
     )
     commands.add_parser("celery", help="a Celery application, while leaders are killed")
     commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
+    amqp1 = commands.add_parser("amqp1", help="Spring Boot, Qpid JMS and conversions over AMQP 1.0; needs Maven")
+    amqp1.add_argument("--rabbitmq", action="store_true", help="against RabbitMQ, with the same expectations")
     commands.add_parser("routing", help="consistent hashing, reject-publish-dlx, and a get after a dead letter")
     commands.add_parser("streams", help="stream queues, also as Kafka topics and while leaders are killed")
     commands.add_parser("oslo", help="oslo.messaging's stream fanout, while leaders are killed")
@@ -87,8 +90,8 @@ def install(options: argparse.Namespace) -> None:
                 peer_program(options.tools, "redis-server")
     if options.command in ("check", "differential", "move", "operators") or getattr(options, "rabbitmq", False):
         peer_program(options.tools, "rabbitmq-server")
-    if options.command == "spring":
-        applications.build_spring(options.tools)
+    if options.command in ("amqp1", "spring"):
+        applications.build(options.tools, options.command)
     if options.command == "rabbit-hole":
         rabbit_hole.build(options.tools)
     if options.command == "oslo":
@@ -138,12 +141,17 @@ def run_command(options: argparse.Namespace, scratch: Path) -> bool:
         rabbitmq.plugins = ("rabbitmq_prometheus",)
         with rabbitmq:
             return rabbitmq_metrics.run("RabbitMQ", rabbitmq.ports, rabbitmq_metrics.RABBITMQ_URLS)
+    if options.command == "amqp1" and options.rabbitmq:
+        with RabbitMq(options.tools, scratch / "rabbitmq", [5672]) as rabbitmq:
+            return amqp1_apps.run(rabbitmq, options.tools)
     sections = "[http]\napi = true" if options.command in ("transactions", "rabbit-hole", "operators") else ""
     sections += stream_queues.SECTIONS if options.command == "streams" else ""
     skein = Skein(options.node, scratch / "skein", sections=sections)
     with skein:
         if options.command == "rabbit-hole":
             return rabbit_hole.run(skein, options.tools)
+        if options.command == "amqp1":
+            return amqp1_apps.run(skein, options.tools)
         if options.command == "frozen":
             return frozen_amqp.run(skein)
         if options.command == "transactions":

@@ -45,15 +45,18 @@ def celery(cluster: Skein, command_line: Path) -> bool:
     return not faults and killer.kills == KILLS
 
 
-def build_spring(tools: Path) -> None:
-    command = ["mvn", "-q", "-f", str(HERE / "spring" / "pom.xml"), f"-Dout={tools / 'spring'}"]
+def build(tools: Path, project: str) -> None:
+    command = ["mvn", "-q", "-f", str(HERE / project / "pom.xml"), f"-Dout={tools / project}"]
     subprocess.run([*command, "compile", "dependency:copy-dependencies"], check=True)
+
+
+def java(tools: Path, project: str) -> list[str]:
+    return ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{tools / project}/classes:{tools / project}/dependency/*"]
 
 
 def spring(cluster: Skein, command_line: Path, tools: Path) -> bool:
     """The application judges its own run, which lasts until the file `stop` exists."""
-    class_path = f"{tools / 'spring' / 'classes'}:{tools / 'spring' / 'dependency'}/*"
-    cluster.spawn("spring", ["java", "-XX:TieredStopAtLevel=1", "-cp", class_path, "shop.Shop", URL + "%2F", "stop"])
+    cluster.spawn("spring", [*java(tools, "spring"), "shop.Shop", URL + "%2F", "stop"])
     process, log = cluster.running["spring"], cluster.log("spring")
     wait_until("the application", lambda: "started" in log.read_text() or process.poll() is not None)
     with Killer(cluster, command_line) as killer:

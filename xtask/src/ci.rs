@@ -173,6 +173,7 @@ fn soak_steps(seed: u64) -> Result<Vec<Step>> {
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
         xtask("rabbitmq-operators", &format!("amqp operators --seed {seed}"))?,
         xtask("rabbitmq-metrics", "amqp metrics --rabbitmq")?,
+        xtask("rabbitmq-amqp1", "amqp amqp1 --rabbitmq")?,
         xtask("rabbitmq-check", "amqp check")?,
         xtask("shovel", "amqp move")?,
         xtask("oslo", "amqp oslo")?,

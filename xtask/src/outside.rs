@@ -42,12 +42,13 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 32] = [
+const JOBS: [(&str, &str); 33] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
     ("amqp/aio-pika", "amqp suites --part aio-pika"),
     ("amqp/kombu", "amqp suites --part kombu"),
+    ("amqp/amqp1", "amqp amqp1"),
     ("amqp/celery", "amqp celery"),
     ("amqp/frozen", "amqp frozen"),
     ("amqp/management", "amqp management"),
@@ -189,6 +190,7 @@ fn is_skipped(command: &str) -> Result<bool> {
             "Maven",
             &["mvn", "--version"],
             [
+                "amqp1",
                 "spring",
                 "applications",
                 "changes",
