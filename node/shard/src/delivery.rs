@@ -11,6 +11,7 @@ mod lifetime;
 mod operator;
 mod pull;
 mod ready;
+mod release;
 mod settle;
 mod suspension;
 #[cfg(test)]
@@ -447,7 +448,9 @@ impl Deliverer {
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
             }
-            Request::Settle { key, items, errors, reply } => self.settle(key, items, errors, reply).await,
+            Request::Settle { key, items, errors, releases, reply } => {
+                self.settle(key, items, errors, releases, reply).await;
+            }
             Request::Unacked { key, from, count_max, reply } => {
                 let _ = reply.send(
                     self.group.replica().with_messages(|shard| self.unacked(shard, key, from, count_max)),
@@ -592,8 +595,9 @@ impl Deliverer {
             let given_up: OffsetSet = claimed().flat_map(dead_in).chain(remembered).collect();
             let settled = claimed().flat_map(acked_in).flat_map(|acked| given_up.gaps(acked)).collect();
             let stored = StoredMessages(shard);
+            let claim = release::with_lost_releases(claim, group);
             let Resumption { held, former } =
-                self.dispatcher.resume(consumer, claim, now, others_until_ms, &stored);
+                self.dispatcher.resume(consumer, &claim, now, others_until_ms, &stored);
             if let Some(tracked) = self.tracked.get_mut(&key)
                 && former.is_empty()
                 && claim.before != ConsumerId::NOBODY
@@ -704,10 +708,10 @@ impl Deliverer {
         let mut last: Option<OutboxItem> = None;
         let parts = deliveries.iter().flat_map(|delivery| {
             let below = self.tracked.get(&delivery.key).map_or(Offset::ZERO, TrackedGroup::delivered_below);
-            // Possible redeliveries are sent separately from the rest.
-            delivery.split_at(below).map(move |part| (part, below))
+            let group = shard.queue(delivery.key.queue).and_then(|queue| queue.group(delivery.key.group));
+            release::split_repeats(*delivery, group, below)
         });
-        for (delivery, delivered_below) in parts {
+        for (delivery, is_repeat) in parts {
             // A group's messages cannot vanish between two lines under one lock.
             let Some(slice) = shard.locate(delivery.key.queue, delivery.first, delivery.count) else {
                 continue;
@@ -715,9 +719,6 @@ impl Deliverer {
             let Some(queue) = shard.queue(delivery.key.queue) else { continue };
             let filter = queue.group(delivery.key.group).and_then(broker::Group::filter).cloned();
             let Some(outbox) = self.outboxes.get(&delivery.consumer) else { continue };
-            if delivery.first < delivered_below {
-                outbox.set_delivered_below(delivered_below);
-            }
             tracing::trace!(
                 name: "granted",
                 target: "leases",
@@ -728,9 +729,9 @@ impl Deliverer {
                 "leases granted"
             );
             let lease = Duration::from_millis(queue.settings().lease_ms.into());
-            let leased_until = outbox.lease_end(&delivery, handed_out_at + lease);
+            let leased_until = outbox.lease_end(&delivery, handed_out_at + lease, is_repeat);
             let item = OutboxItem { delivery, slice, filter, leased_until };
-            if delivery.first == delivered_below || last.as_mut().is_none_or(|last| !last.join(&item)) {
+            if last.as_mut().is_none_or(|last| !last.join(&item)) {
                 self.push(last.replace(item));
             }
         }

@@ -307,6 +307,10 @@ pub(super) enum Question {
         consumer: ConsumerId,
         reply: oneshot::Sender<u64>,
     },
+    Drain {
+        key: GroupKey,
+        reply: oneshot::Sender<u64>,
+    },
     Resolve(Resolve),
     Suspend {
         reply: oneshot::Sender<Suspension>,
@@ -364,6 +368,7 @@ pub(super) enum Request {
         key: GroupKey,
         items: Vec<SettleItem>,
         errors: ReportedErrors,
+        releases: Vec<(ConsumerId, OffsetRange)>,
         reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
     Counts {
@@ -490,6 +495,18 @@ impl DeliveryHandle {
         async move { answer.await.map_err(|_| SettleError::Ended) }
     }
 
+    /// Waits until a group's consumers have all that they can take in their outboxes. Returns how many messages are
+    /// still ready.
+    ///
+    /// # Errors
+    /// When this node no longer leads.
+    #[doc(hidden)]
+    pub async fn drain(&self, key: GroupKey) -> Result<u64, SettleError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Ask { queue: key.queue, question: Question::Drain { key, reply } }).await;
+        answer.await.map_err(|_| SettleError::Ended)
+    }
+
     /// Counts the ready messages and the consumers of a queue's default group, after all that was confirmed or settled
     /// before. If `renews`, that is a use, which keeps a declared queue from expiring.
     ///
@@ -599,19 +616,21 @@ impl DeliveryHandle {
         key: GroupKey,
         items: Vec<SettleItem>,
     ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + 'static {
-        self.settle_with_errors(key, items, ReportedErrors::default()).await
+        self.settle_with(key, items, ReportedErrors::default(), Vec::new()).await
     }
 
-    /// Like [`DeliveryHandle::settle_later`], with the errors of returned messages.
+    /// Like [`DeliveryHandle::settle_later`], with the errors of returned messages, and with messages that return at
+    /// once without spending an attempt.
     #[doc(hidden)]
-    pub async fn settle_with_errors(
+    pub async fn settle_with(
         &self,
         key: GroupKey,
         items: Vec<SettleItem>,
         errors: ReportedErrors,
+        releases: Vec<(ConsumerId, OffsetRange)>,
     ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
-        let sent = self.requests.send(Request::Settle { key, items, errors, reply }).await.is_ok();
+        let sent = self.requests.send(Request::Settle { key, items, errors, releases, reply }).await.is_ok();
         async move {
             if !sent {
                 return Err(SettleError::Ended);
@@ -748,9 +767,9 @@ impl LeaderSubscription {
         self.group_updates()
     }
 
-    /// Whether a consumer that was lost together with an earlier leader may have got messages of a delivery.
+    /// Whether a consumer may have got the messages of a delivery before, although its attempt does not count that.
     pub fn maybe_redelivered(&self, item: &OutboxItem) -> bool {
-        item.delivery.first < self.subscribed.outbox.delivered_below()
+        item.leased_until.is_repeat
     }
 
     /// Returns the outbox with the messages that were handed to the consumer.

@@ -18,7 +18,7 @@ use skein_node_core::{
     dispatch::{ConsumerId, Delivery},
 };
 use skein_node_env::lock::Mutex;
-use skein_proto::{ids::Offset, limits};
+use skein_proto::limits;
 use tokio::{sync::mpsc, time::Instant};
 
 /// An outbox that has grown beyond this many items gives its memory back when it is emptied.
@@ -46,6 +46,8 @@ pub struct LeaseEnd {
     /// See [`Delivery::place`].
     place: u64,
     lapsed_below: Arc<AtomicU64>,
+    /// Whether the messages may have had an earlier lease that their attempt does not count.
+    pub(super) is_repeat: bool,
 }
 
 impl PartialEq<Instant> for LeaseEnd {
@@ -75,7 +77,8 @@ impl OutboxItem {
     pub(super) fn join(&mut self, next: &Self) -> bool {
         let (here, there) = (&self.delivery, &next.delivery);
         let is_next = (here.consumer, here.key, here.attempt, here.end())
-            == (there.consumer, there.key, there.attempt, there.first);
+            == (there.consumer, there.key, there.attempt, there.first)
+            && self.leased_until.is_repeat == next.leased_until.is_repeat;
         let is_whole = |slice: &BlockSlice| (slice.skip, slice.take) == (0, slice.block_count);
         let (block, behind) = (&self.slice, &next.slice);
         let is_behind = (block.index, block.position + block.length) == (behind.index, behind.position);
@@ -106,8 +109,6 @@ struct State {
     receiver: Option<Waker>,
     /// Whether the delivery task's end is gone.
     is_closed: bool,
-    /// A consumer of an earlier leader may have got the messages below this offset.
-    delivered_below: Option<Offset>,
 }
 
 impl SharedState {
@@ -168,12 +169,8 @@ impl OutboxSender {
     }
 
     /// Returns the end of the lease that begins with a delivery, and lasts until `earliest` unless it is renewed.
-    pub(super) fn lease_end(&self, delivery: &Delivery, earliest: Instant) -> LeaseEnd {
-        LeaseEnd { earliest, place: delivery.place, lapsed_below: Arc::clone(&self.lapsed_below) }
-    }
-
-    pub(super) fn set_delivered_below(&self, offset: Offset) {
-        self.shared.lock().delivered_below = Some(offset);
+    pub(super) fn lease_end(&self, delivery: &Delivery, earliest: Instant, is_repeat: bool) -> LeaseEnd {
+        LeaseEnd { earliest, place: delivery.place, lapsed_below: Arc::clone(&self.lapsed_below), is_repeat }
     }
 
     /// Notes that the lease of the message before a place has expired.
@@ -209,10 +206,6 @@ impl DeliveryOutbox {
         self.shared.lock().take(items, 1) > 0
     }
 
-    pub(super) fn delivered_below(&self) -> Offset {
-        self.shared.lock().delivered_below.unwrap_or(Offset::ZERO)
-    }
-
     /// From here on, delivered messages stay leased when the outbox is dropped.
     pub(super) fn keep_leases(&mut self) {
         self.gone = None;
@@ -231,7 +224,7 @@ impl Drop for DeliveryOutbox {
 #[cfg(test)]
 mod tests {
     use skein_node_core::dispatch::GroupKey;
-    use skein_proto::ids::{GroupId, QueueId};
+    use skein_proto::ids::{GroupId, Offset, QueueId};
 
     use super::*;
 
@@ -252,7 +245,12 @@ mod tests {
             skip,
             take,
         };
-        let leased_until = LeaseEnd { earliest: Instant::now(), place: first, lapsed_below: Arc::default() };
+        let leased_until = LeaseEnd {
+            earliest: Instant::now(),
+            place: first,
+            lapsed_below: Arc::default(),
+            is_repeat: false,
+        };
         OutboxItem { delivery, slice, filter: None, leased_until }
     }
 
@@ -260,7 +258,7 @@ mod tests {
     fn an_unsent_message_is_passed_over_only_when_its_lease_has_really_ended() {
         let (sender, _outbox) = outbox(ConsumerId::new(1), mpsc::unbounded_channel().0);
         let earliest = Instant::now();
-        let end = sender.lease_end(&item(5, 0).delivery, earliest);
+        let end = sender.lease_end(&item(5, 0).delivery, earliest, false);
         let later = earliest + std::time::Duration::from_secs(60);
         sender.lapse(5);
         assert!(end > later, "it was renewed");
@@ -286,6 +284,7 @@ mod tests {
             item(3, 131),
             change(&|next| next.delivery.consumer = ConsumerId::new(2)),
             change(&|next| next.delivery.attempt = 2),
+            change(&|next| next.leased_until.is_repeat = true),
             change(&|next| next.slice.index = 8),
             change(&|next| next.slice.length = limits::BATCH_BYTES_MAX as u32),
             change(&|next| (next.slice.skip, next.slice.block_count) = (1, 2)),

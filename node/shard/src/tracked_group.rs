@@ -26,7 +26,7 @@ const SMALL_NEED: u64 = 64;
 const REQUEUE_STREAK_MAX_MS: u64 = 100;
 
 /// A group whose consumers are summarized: one of a declared queue, one whose ready messages are limited, or one that
-/// has had a consumer with options.
+/// has had a consumer with options or a release.
 #[derive(Debug)]
 pub(super) struct TrackedGroup {
     /// The newest summary, which may still be on its way.

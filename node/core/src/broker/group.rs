@@ -176,6 +176,12 @@ impl Group {
         self.returned.len()
     }
 
+    /// Returns the parts of `range` that came back, with or without spending an attempt, lowest first.
+    #[doc(hidden)]
+    pub fn returned_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        self.returned.overlapping(range).map(|(part, _)| part)
+    }
+
     /// Returns how many messages went to the dead-letter queue.
     pub const fn dead_lettered_total(&self) -> u64 {
         self.dead_lettered_total

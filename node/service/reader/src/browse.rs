@@ -1,6 +1,6 @@
 //! Reading a queue without consuming from it.
 
-use std::{cell::Cell, iter, sync::Arc, time::Duration};
+use std::{cell::Cell, iter, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_node_core::{
@@ -80,7 +80,7 @@ pub(super) async fn open(
 }
 
 /// Follows a queue for a stream consumer. As in RabbitMQ, an offset may be after the end, and a time in the future
-/// means the next message.
+/// means the next message. An empty batch marks the start, and another the end that the queue had then.
 pub(super) async fn open_stream(
     node: &Arc<Subscriptions>,
     context: &RequestContext,
@@ -93,8 +93,8 @@ pub(super) async fn open_stream(
     let (from, end, _) = bounds(node, &queue, start)?;
     let (mut session, responses) = BrowseSession::new(node, context, queue, filter)?;
     session.response_messages_max = request.response_messages_max.max(1).into();
-    let batches = vec![BrowsedBatch { first_offset: from.get(), ..BrowsedBatch::default() }];
-    session.responder.send(Charged::free(BrowseResponse { batches }));
+    session.marks_end = true;
+    session.mark(from);
     tasks::spawn(session.run(from, end, true));
     Ok(responses)
 }
@@ -143,6 +143,8 @@ struct BrowseSession {
     /// How many messages are still wanted.
     left: u64,
     response_messages_max: u64,
+    /// Whether the caller has yet to be told that it has reached the end.
+    marks_end: bool,
     responder: Responder<Charged<BrowseResponse>>,
 }
 
@@ -175,6 +177,7 @@ impl BrowseSession {
             parked_by: None,
             left: u64::MAX,
             response_messages_max: u64::MAX,
+            marks_end: false,
             responder,
         };
         Ok((session, responses))
@@ -207,6 +210,9 @@ impl BrowseSession {
             }
             // A call may begin behind an open transaction.
             from = from.max(end);
+            if mem::take(&mut self.marks_end) {
+                self.mark(from);
+            }
             while end <= from {
                 if time::timeout(DELETION_CHECK_EVERY, appended.notified()).await.is_err() {
                     // Fails when the node stops.
@@ -221,6 +227,11 @@ impl BrowseSession {
                 (from, end) = (from.max(published_from), next);
             }
         }
+    }
+
+    fn mark(&mut self, reached: Offset) {
+        let batches = vec![BrowsedBatch { first_offset: reached.get(), ..BrowsedBatch::default() }];
+        self.responder.send(Charged::free(BrowseResponse { batches }));
     }
 
     /// Waits until a following call must end, because another node leads the shard or this one stops. Returns the

@@ -121,8 +121,9 @@ impl ConsumeService {
     ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
         let permit = self.0.streams.admit(context)?;
         let listed = list_consumer(context, &subscribe);
-        let deliveries = stream_reader::start(self, context, subscribe, options).await?;
-        Ok(permit.hold_for(stream_reader::until_cancelled(counted(listed, deliveries), requests)))
+        let poll = Arc::default();
+        let deliveries = stream_reader::start(self, context, subscribe, options, Arc::clone(&poll)).await?;
+        Ok(permit.hold_for(stream_reader::until_cancelled(counted(listed, deliveries), requests, poll)))
     }
 
     /// Serves the stream consumer of another node.

@@ -121,6 +121,11 @@ impl FilteredReader {
         self.delivery.poll_later(consumer).await.await.map_err(errors::from_settle)
     }
 
+    /// See [`DeliveryHandle::drain`].
+    pub(super) async fn drain(&self) -> Result<u64, Error> {
+        self.delivery.drain(self.key).await.map_err(errors::from_settle)
+    }
+
     /// Returns the messages of a delivery that the group wants, and the rest of it that has to wait for the next
     /// reservation. Messages that were purged after they were handed out are left out; their lease ends by itself.
     pub(super) async fn read(

@@ -38,6 +38,8 @@ struct PendingSettlement {
     settle: StreamSettle,
     /// The attempts in which the nacked messages were received.
     attempts: OffsetRuns<u32>,
+    /// These are claimed as returned but not as held, since no attempt shows whether a release was applied.
+    released: OffsetSet,
     ranges: usize,
 }
 
@@ -67,7 +69,9 @@ impl Ledger {
             self.unacked.take_first(u64::MAX);
         }
         // The nack has been carried out. Sent again, it would end this delivery.
-        for earlier in self.unanswered.iter_mut().filter(|_| delivery.attempt > 1) {
+        for earlier in
+            self.unanswered.iter_mut().filter(|_| delivery.attempt > 1 || delivery.maybe_redelivered)
+        {
             earlier.attempts.remove(range);
         }
     }
@@ -87,7 +91,9 @@ impl Ledger {
             ranges += nack.error.len() / size_of::<RangeRequest>();
         }
         self.unanswered_ranges += ranges;
-        self.unanswered.push_back(PendingSettlement { settle, attempts, ranges });
+        let released =
+            settle.nacks.iter().filter(|nack| nack.release).map(|nack| range_of(nack.offsets)).collect();
+        self.unanswered.push_back(PendingSettlement { settle, attempts, released, ranges });
     }
 
     /// Forgets deliveries that the consumer has not seen: other consumers may hold them by the time of a claim.
@@ -107,7 +113,7 @@ impl Ledger {
         let (consumer_id, run) = self.identity?;
         let mut unacked: OffsetSet = self.unacked.iter().map(|(range, _)| range).collect();
         let mut returned = Vec::new();
-        for PendingSettlement { settle, attempts, .. } in &self.unanswered {
+        for PendingSettlement { settle, attempts, released, .. } in &self.unanswered {
             let rejects = settle.nacks.iter().filter(|nack| nack.reject).map(|nack| nack.offsets);
             settle
                 .acks
@@ -117,7 +123,7 @@ impl Ledger {
                 .chain(rejects)
                 .for_each(|range| unacked.insert(range_of(range)));
             for (range, &attempt) in attempts.iter() {
-                unacked.insert(range);
+                released.gaps(range).for_each(|part| unacked.insert(part));
                 returned.extend(
                     range_requests(range).map(|offsets| Returned { offsets: Some(offsets), attempt }),
                 );
@@ -247,5 +253,17 @@ mod tests {
         ledger.on_delivery(&delivery(3, 1, 2));
         let again = ledger.on_subscribed(&Subscribed { resumed: vec![range(1, 9)], ..Subscribed::default() });
         assert_eq!(again[0].nacks, [nack(4, false), nack(5, true), nack(6, true)]);
+    }
+
+    #[test]
+    fn a_release_is_claimed_only_as_returned_and_not_repeated_for_a_later_delivery() {
+        let mut ledger = busy();
+        let release = |first| StreamNack { release: true, ..nack(first, false) };
+        ledger.on_settle(&StreamSettle { nacks: vec![release(8), release(9)], ..StreamSettle::default() });
+        ledger.on_delivery(&DeliveryBatch { maybe_redelivered: true, ..delivery(8, 1, 1) });
+        let claim = ledger.claim().unwrap();
+        assert_eq!((claim.held, claim.returned[1].offsets), (vec![range(1, 8)], Some(range(9, 1))));
+        let again = ledger.on_subscribed(&Subscribed { resumed: vec![range(1, 9)], ..Subscribed::default() });
+        assert_eq!(again[1].nacks, [release(9)]);
     }
 }

@@ -187,8 +187,11 @@ impl Subscriptions {
         }
         let key = GroupKey { queue: queue.id, group };
         let items = std::mem::take(&mut settlement.items);
-        let unsettled =
-            delivery.settle_with_errors(key, items, reported).await.await.map_err(errors::from_settle)?;
+        let unsettled = delivery
+            .settle_with(key, items, reported, Vec::new())
+            .await
+            .await
+            .map_err(errors::from_settle)?;
         Ok(SettleResponse { failures: settlement.failures(&unsettled) })
     }
 }

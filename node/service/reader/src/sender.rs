@@ -67,6 +67,9 @@ pub(super) enum OrderedRequest {
     Cancel,
     /// The answer shares a response with its message, so that a lost stream loses both or neither.
     Poll,
+    /// The poll of a consumer with credit. Has the number of ready messages once the consumer was handed all that it
+    /// can take. The answer follows those deliveries.
+    Drain(Option<u64>),
 }
 
 /// A change that a consumer is told of.
@@ -223,6 +226,7 @@ impl DeliverySender {
         let read = match self.ordered_request {
             _ if settled_bytes > SETTLED_BYTES => Ok(()),
             Some(OrderedRequest::Poll) => self.poll(&mut response, responder).await,
+            Some(OrderedRequest::Drain(ready)) => self.drain(ready, &mut response, responder).await,
             _ => self.deliver(&mut response, responder).await,
         };
         let is_cancelled = self.ordered_request == Some(OrderedRequest::Cancel);
@@ -266,6 +270,28 @@ impl DeliverySender {
             }
             self.reader.ack_unmatched().await;
         }
+    }
+
+    /// Sends the next deliveries of a drain. After the last, leaves the answer in `response`.
+    async fn drain(
+        &mut self,
+        ready: Option<u64>,
+        response: &mut ConsumeResponse,
+        responder: &mut Deliveries,
+    ) -> Result<(), Error> {
+        let ready_messages = match ready {
+            Some(ready) => ready,
+            None => self.reader.drain().await?,
+        };
+        self.take_waiting();
+        self.deliver(response, responder).await?;
+        // Messages that the group does not want have taken credit, which is free again now.
+        let is_handed_all = !self.reader.ack_unmatched().await;
+        self.ordered_request = Some(OrderedRequest::Drain(is_handed_all.then_some(ready_messages)));
+        if is_handed_all && self.items.is_empty() {
+            (self.ordered_request, response.polled) = (None, Some(Polled { ready_messages }));
+        }
+        Ok(())
     }
 
     /// Sends the next deliveries. If there are any, `response` goes with the first ones.

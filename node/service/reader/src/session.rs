@@ -9,11 +9,12 @@ use futures::StreamExt as _;
 use skein_node_core::dispatch::{ConsumerId, GroupKey};
 use skein_node_env::tasks;
 use skein_node_service_base::{
-    Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
-    partition::PartitionCount, resolver::QueueRef, stream::Responder,
+    Charged, Error, RequestContext, Requests, Responses, errors, feature_levels::require_level,
+    in_flight::InFlight, partition::PartitionCount, resolver::QueueRef, stream::Responder,
 };
 use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode};
 use skein_proto::{
+    features::FeatureLevel,
     runtime::WhenWoken,
     schema::node::{
         ConsumeRequest, ConsumeResponse, Leave, Polled, Subscribe, Subscribed,
@@ -28,7 +29,7 @@ use super::{
     sender::{DeliverySender, OrderedRequest, stalled_after, updates_of},
     subscriptions::Subscriptions,
     wire::{
-        CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, reported_errors, run_request,
+        CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, releases, reported_errors, run_request,
         settle_items,
     },
 };
@@ -167,8 +168,12 @@ impl RequestReceiver {
             match request {
                 Some(Inbound::Settle(settle)) => {
                     let (settle_id, reported) = (settle.settle_id, reported_errors(&settle));
+                    let releases = releases(self.consumer, &settle.nacks)?;
+                    if !releases.is_empty() {
+                        self.require_amqp1_level("a nack with `release`").await?;
+                    }
                     let items = settle_items(self.consumer, settle)?;
-                    let outcome = self.delivery.settle_with_errors(self.key, items, reported).await;
+                    let outcome = self.delivery.settle_with(self.key, items, reported, releases).await;
                     self.settling.push(Box::pin(async move { Ok((settle_id, outcome.await)) }));
                 }
                 Some(Inbound::Credit(credit)) => {
@@ -180,12 +185,12 @@ impl RequestReceiver {
                     self.delivery.leave(self.consumer, seen).await;
                 }
                 Some(Inbound::Cancel(_)) => Box::pin(self.cancel()).await?,
+                Some(Inbound::Poll(_)) if self.polls => {
+                    _ = self.ordered_sender.send(OrderedRequest::Poll).await
+                }
                 Some(Inbound::Poll(_)) => {
-                    if !self.polls {
-                        let message = "only a stream that has subscribed with `polls` can poll";
-                        return Err(errors::wrong_first_message(message));
-                    }
-                    let _ = self.ordered_sender.send(OrderedRequest::Poll).await;
+                    self.require_amqp1_level("a poll on a stream without `polls`").await?;
+                    let _ = self.ordered_sender.send(OrderedRequest::Drain(None)).await;
                 }
                 _ => {
                     let message = "a consume stream subscribes once; credit, settlements and a leave follow";
@@ -194,6 +199,10 @@ impl RequestReceiver {
             }
         }
         Ok(())
+    }
+
+    async fn require_amqp1_level(&self, what: &str) -> Result<(), Error> {
+        require_level(&self.subscriptions.handles, FeatureLevel::AMQP1, what).await
     }
 
     async fn cancel(&self) -> Result<(), Error> {

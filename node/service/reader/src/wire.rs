@@ -11,7 +11,7 @@ use skein_proto::{
     limits,
     schema::node::{
         Credit as CreditRequest, GroupRun as RunRequest, OffsetRange as RangeRequest, Resume, SettleFailure,
-        SettleResult, StreamExtend, StreamSettle,
+        SettleResult, StreamExtend, StreamNack, StreamSettle,
     },
 };
 
@@ -26,13 +26,30 @@ pub(super) fn settle_items(consumer: ConsumerId, settle: StreamSettle) -> Result
         SettleItem { consumer, range, kind }
     };
     let acks = settle.acks.into_iter().map(|range| Ok(item(range, SettleKind::Ack)));
-    let nacks = settle.nacks.into_iter().map(|nack| {
+    let nacks = settle.nacks.into_iter().filter(|nack| !nack.release).map(|nack| {
         let kind = returned(nack.delay_ms, nack.reject)?;
         Ok(item(nack.offsets.unwrap_or_default(), kind))
     });
     // A message may be extended and acked at once: in this order, both take effect.
     let extends = extensions(consumer, settle.extends)?.into_iter().map(Ok);
     extends.chain(acks).chain(nacks).collect()
+}
+
+/// Returns the releases, which [`settle_items`] leaves out.
+pub(super) fn releases(
+    consumer: ConsumerId,
+    nacks: &[StreamNack],
+) -> Result<Vec<(ConsumerId, OffsetRange)>, Error> {
+    let release = |nack: &StreamNack| {
+        if nack.reject || nack.delay_ms.is_some() || !nack.error.is_empty() {
+            let message =
+                "a released message returns at once and has not failed; leave out delay_ms, reject and error";
+            return Err(errors::invalid_setting(message));
+        }
+        let RangeRequest { first, count } = nack.offsets.unwrap_or_default();
+        Ok((consumer, OffsetRange::new(Offset::new(first), count.into())))
+    };
+    nacks.iter().filter(|nack| nack.release).map(release).collect()
 }
 
 pub(super) fn reported_errors(settle: &StreamSettle) -> ReportedErrors {
@@ -187,5 +204,20 @@ mod tests {
             })
             .collect();
         assert_eq!(items, [(5, 10, 3), (4, 1, 2), (0, 4, 1)]);
+    }
+
+    #[test]
+    fn a_release_is_combined_with_nothing() {
+        let release = || StreamNack { release: true, ..StreamNack::default() };
+        let nacks = [
+            release(),
+            StreamNack { reject: true, ..release() },
+            StreamNack { delay_ms: Some(0), ..release() },
+            StreamNack { error: "failed".to_owned(), ..release() },
+        ];
+        assert_eq!(
+            nacks.map(|nack| releases(ConsumerId::new(1), &[nack]).is_ok()),
+            [true, false, false, false]
+        );
     }
 }

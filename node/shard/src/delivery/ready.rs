@@ -104,6 +104,17 @@ impl Deliverer {
                 }
                 let _ = reply.send(self.poll_one(key, consumer));
             }
+            Question::Drain { ref reply, .. } if reply.is_closed() => {}
+            Question::Drain { key, .. } if self.dispatcher.is_waiting(key) => return Some(question),
+            Question::Drain { key, .. } if self.dispatcher.is_unfinished(key) => {
+                self.touched.insert(queue);
+                return Some(question);
+            }
+            Question::Drain { key, reply } => {
+                let ready =
+                    self.group.replica().with_messages(|shard| ready_count(&self.dispatcher, shard, key));
+                let _ = reply.send(ready);
+            }
             Question::Suspend { ref reply } if reply.is_closed() => {}
             Question::Flush { ref reply } if reply.is_closed() => {}
             Question::Resolve(ref resolve) if resolve.accepted.is_closed() => {}

@@ -42,9 +42,13 @@ impl Deliverer {
         key: GroupKey,
         items: Vec<SettleItem>,
         errors: ReportedErrors,
+        releases: Vec<(ConsumerId, OffsetRange)>,
         reply: SettleReply,
     ) {
-        let (ended, unsettled) = self.end_leases(key, items);
+        let (mut ended, mut unsettled) = self.end_leases(key, items);
+        if !releases.is_empty() {
+            unsettled.extend(self.release(key, releases, &mut ended.returns));
+        }
         if ended.is_empty() {
             let _ = reply.send(Ok(unsettled));
             return;
@@ -61,7 +65,7 @@ impl Deliverer {
     }
 
     /// Returns what has to be replicated, and the messages that their consumers do not hold.
-    fn end_leases(
+    pub(super) fn end_leases(
         &mut self,
         key: GroupKey,
         items: Vec<SettleItem>,

@@ -22,8 +22,8 @@ use tokio::{task::JoinHandle, time};
 
 use super::*;
 use crate::{
-    DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription, ReadyError, RetireIf,
-    SettleItem, SettleKind,
+    DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription, ReadyError, ReportedErrors,
+    RetireIf, SettleItem, SettleKind,
 };
 
 const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };
@@ -198,6 +198,17 @@ impl Leader {
     async fn settle(&self, subscription: &LeaderSubscription, range: OffsetRange, kind: SettleKind) {
         let item = SettleItem { consumer: subscription.consumer(), range, kind };
         assert_eq!(self.delivery.settle(KEY, vec![item]).await, Ok(Vec::new()));
+    }
+
+    async fn release(&self, subscription: &LeaderSubscription, range: OffsetRange) {
+        let releases = vec![(subscription.consumer(), range)];
+        let outcome = self.delivery.settle_with(KEY, Vec::new(), ReportedErrors::default(), releases).await;
+        assert_eq!(outcome.await, Ok(Vec::new()));
+    }
+
+    async fn drain(&self, subscription: &mut LeaderSubscription) -> Vec<(u64, bool)> {
+        time::timeout(SOON, self.delivery.drain(KEY)).await.expect("the group waits on").unwrap();
+        taken(subscription)
     }
 
     async fn cancel(&self, subscription: &LeaderSubscription) {
@@ -475,4 +486,34 @@ async fn a_queue_is_retired_on_its_conditions_and_the_next_leader_deletes_it() {
         }
     };
     time::timeout(SOON, deleted).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_released_message_keeps_its_place_and_its_attempts() {
+    let leader = Leader::of(Settings { max_deliveries: 1, ..Settings::default() }).await;
+    let mut consumer = leader.join(2, PREFETCHING).await;
+    leader.publish(4).await;
+    assert_eq!(leader.drain(&mut consumer).await, [(0, false), (1, false)]);
+    for _ in 0..3 {
+        leader.release(&consumer, range(1, 1)).await;
+        assert_eq!(leader.drain(&mut consumer).await, [(1, true)]);
+    }
+}
+
+#[tokio::test]
+async fn the_next_leader_flags_released_messages_and_resumes_only_lost_releases() {
+    let leader = Leader::of(Settings::default()).await;
+    let mut consumer = leader.join(3, PREFETCHING).await;
+    leader.publish(4).await;
+    leader.drain(&mut consumer).await;
+    leader.delivery.set_credit(consumer.consumer(), Credit { messages: 0, bytes: 0 }).await;
+    leader.release(&consumer, range(1, 1)).await;
+
+    let leader = leader.fail_over().await;
+    let (before, run) = (consumer.consumer(), Some(consumer.run()));
+    let returned = std::iter::once((range(1, 2), 1)).collect();
+    let claim = Claim { held: Vec::new(), returned, group_consumers: 1, before, run };
+    let mut consumer = leader.try_join(4, PREFETCHING, Some(claim)).await.unwrap();
+    assert_eq!(Vec::from_iter(consumer.resumed().held.iter()), [range(2, 1)]);
+    assert_eq!(leader.drain(&mut consumer).await, [(0, false), (1, true), (3, false)]);
 }

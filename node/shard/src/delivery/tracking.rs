@@ -76,7 +76,7 @@ impl Deliverer {
         }
     }
 
-    fn track(&mut self, queue: &Queue, key: GroupKey) -> &mut TrackedGroup {
+    pub(super) fn track(&mut self, queue: &Queue, key: GroupKey) -> &mut TrackedGroup {
         self.touched.insert(key.queue);
         let new = || TrackedGroup::new(queue.consumer_summary(key.group).unwrap_or_default());
         self.tracked.entry(key).or_insert_with(new)

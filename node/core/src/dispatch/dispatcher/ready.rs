@@ -28,6 +28,12 @@ impl Dispatcher {
         self.groups.get(&key).is_some_and(Group::is_waiting)
     }
 
+    /// Whether the last [`Dispatcher::poll`] has left some of a group's messages for the next one to look at.
+    #[doc(hidden)]
+    pub fn is_unfinished(&self, key: GroupKey) -> bool {
+        self.unfinished.contains(&key)
+    }
+
     /// Whether a queue is suspended, or any of its groups [waits](Self::is_waiting).
     pub fn is_any_waiting(&self, queue: QueueId) -> bool {
         self.suspended.contains(&queue)

@@ -204,7 +204,7 @@ impl Subscriber {
     /// Records a response, and strips the fields that would reveal a leader change to the client.
     fn on_response(&mut self, response: &mut ConsumeResponse, upstream: &mut Upstream) -> Result<(), Error> {
         // A leader that takes each subscription and then fails the poll would be tried for ever.
-        if self.unanswered_polls == 0 || response.polled.is_some() {
+        if self.unanswered_polls == 0 || response.polled.is_some() || !response.deliveries.is_empty() {
             self.failover.recovered();
         }
         self.ledger.on_group_consumers(response.group_consumers);

@@ -3,6 +3,8 @@
 //! Only the consumer's node knows its position, so nothing is replicated, and nothing outlives that node. The first
 //! leader turns the start into an offset, and the next ones are asked for the offset after the last message.
 
+use std::{mem, sync::Arc};
+
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use skein_node_core::broker::Retention;
 use skein_node_service_base::{
@@ -16,10 +18,11 @@ use skein_node_service_base::{
 use skein_proto::{
     features::FeatureLevel,
     schema::node::{
-        BrowseResponse, BrowsedBatch, ConsumeRequest, ConsumeResponse, DeliveryBatch, Filter, Position,
-        Subscribe, consume_request::Request, position::Position as Choice,
+        BrowseResponse, BrowsedBatch, ConsumeRequest, ConsumeResponse, DeliveryBatch, Filter, Polled,
+        Position, Subscribe, consume_request::Request, position::Position as Choice,
     },
 };
+use tokio::sync::Notify;
 
 use super::ConsumeService;
 use crate::browse;
@@ -45,6 +48,10 @@ struct Reader {
     upstream: Option<(Responses<Charged<BrowseResponse>>, BoxFuture<'static, ()>)>,
     partitions: PartitionCount,
     failover: Failover,
+    /// A consumer has one poll open at most.
+    poll: Arc<Notify>,
+    /// Whether the next mark of the queue's end answers a poll.
+    is_polled: bool,
 }
 
 /// Returns the deliveries. The first response has none, and comes once the start is fixed.
@@ -53,6 +60,7 @@ pub(super) async fn start(
     context: &RequestContext,
     subscribe: Subscribe,
     StreamOptions { start, filter }: StreamOptions,
+    poll: Arc<Notify>,
 ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
     let local = &consuming.0.local;
     require_level(&local.handles, FeatureLevel::STREAMS, "a stream consumer").await?;
@@ -76,6 +84,8 @@ pub(super) async fn start(
         upstream: None,
         partitions: PartitionCount::of(&local.resolver, &queue),
         failover: Failover::new(local.handles.stopping.clone()),
+        poll,
+        is_polled: false,
     };
     let responses = stream::try_unfold(reader, |mut reader| async move {
         loop {
@@ -88,11 +98,17 @@ pub(super) async fn start(
     Ok(responses.boxed())
 }
 
-/// Stops the deliveries at a cancel, and ends with the requests. Others mean nothing without a group.
+/// Stops the deliveries at a cancel, passes polls on, and ends with the requests. Others mean nothing without a group.
 pub(super) fn until_cancelled(
     deliveries: Responses<Charged<ConsumeResponse>>,
     requests: Requests<ConsumeRequest>,
+    poll: Arc<Notify>,
 ) -> Responses<Charged<ConsumeResponse>> {
+    let requests = requests.inspect(move |request| {
+        if matches!(request.request, Some(Request::Poll(_))) {
+            poll.notify_one();
+        }
+    });
     let responses = stream::unfold((deliveries, requests), |(mut deliveries, mut requests)| async move {
         loop {
             tokio::select! {
@@ -138,6 +154,11 @@ impl Reader {
         };
         let Charged { response: BrowseResponse { batches }, charge } = tokio::select! {
             biased;
+            () = self.poll.notified(), if is_connected => {
+                // A new call finds the present end of the queue.
+                self.is_polled = true;
+                return Ok(Charged::free(ConsumeResponse::default()));
+            }
             _ = self.partitions.next(), if is_connected => Charged::free(BrowseResponse::default()),
             response = responses.try_next() => match response {
                 Ok(Some(response)) => response,
@@ -153,9 +174,15 @@ impl Reader {
             let next = Choice::Offset(last.first_offset + u64::from(last.count));
             self.request.start = Some(Position { position: Some(next) });
         }
+        let is_at_end = is_connected && batches.last().is_some_and(|batch| batch.count == 0);
+        let polled = (is_at_end && mem::take(&mut self.is_polled)).then(Polled::default);
         let deliveries = batches.into_iter().filter(|batch| batch.count > 0).map(delivery).collect();
-        let response =
-            ConsumeResponse { deliveries, partitions: self.partitions.known, ..ConsumeResponse::default() };
+        let response = ConsumeResponse {
+            deliveries,
+            polled,
+            partitions: self.partitions.known,
+            ..ConsumeResponse::default()
+        };
         Ok(Charged { response, charge })
     }
 }
