@@ -1,4 +1,4 @@
-//! Tests the features that depend on which messages are ready: polls, limits, discards and priorities.
+//! Tests the features that depend on which messages are ready: polls, releases, limits, discards and priorities.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use skein_cluster_tests::{cluster::Setup, scenario, wait};
 use skein_proto::{
     FAILOVER_METADATA,
-    broker::{
-        Arguments, Cancel, ConsumeRequest, ConsumeResponse, Credit, DeclareQueueRequest, DiscardReadyRequest,
-        Message, MessageBatch, Poll, QueueDeclaration, RemoveQueueRequest, SendRequest, Subscribe, Value,
-        broker_client::BrokerClient, consume_request::Request as Ask,
-        declarations_client::DeclarationsClient, value::Kind,
-    },
     names::DEFAULT_GROUP,
+    schema::broker::{
+        Arguments, Cancel, ConsumeRequest, ConsumeResponse, CreateGroupRequest, Credit, DeclareQueueRequest,
+        DiscardReadyRequest, Filter, Message, MessageBatch, OffsetRange, Poll, QueueDeclaration,
+        RemoveQueueRequest, SendRequest, StreamNack, StreamSettle, Subscribe, Value,
+        broker_client::BrokerClient, consume_request::Request as Ask,
+        declarations_client::DeclarationsClient, filter, queues_client::QueuesClient, value::Kind,
+    },
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -75,6 +76,10 @@ impl Queue {
             counts_prefetched: true,
             ..Subscribe::default()
         };
+        self.open(subscribe).await
+    }
+
+    async fn open(&self, subscribe: Subscribe) -> Result<Stream, Status> {
         let (requests, outgoing) = mpsc::unbounded_channel();
         let _ = requests.send(ConsumeRequest { request: Some(Ask::Subscribe(subscribe)) });
         let mut request = Request::new(UnboundedReceiverStream::new(outgoing));
@@ -100,6 +105,21 @@ impl Stream {
                 return Ok(got);
             }
         }
+    }
+
+    fn release(&self, first: u64) -> Result<()> {
+        let nack = StreamNack {
+            offsets: Some(OffsetRange { first, count: 1 }),
+            release: true,
+            ..StreamNack::default()
+        };
+        let settle = StreamSettle { nacks: vec![nack], ..StreamSettle::default() };
+        Ok(self.0.send(ConsumeRequest { request: Some(Ask::Settle(settle)) })?)
+    }
+
+    async fn drain(&mut self, messages: u32) -> Result<Vec<(u64, bool)>> {
+        self.0.send(ConsumeRequest { request: Some(Ask::Credit(Credit { messages, bytes: 0 })) })?;
+        self.ask(Ask::Poll(Poll {})).await
     }
 
     async fn poll(&mut self) -> Result<Option<(u64, bool)>> {
@@ -171,6 +191,46 @@ async fn ready_messages_are_counted_limited_and_flagged_through_leader_changes()
             got.push(message);
         }
         ensure!(got.len() == 39 && got[..2] == [(0, true), (1, true)] && got[38] == (39, false), "{got:?}");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_filtered_group_is_drained_and_releases_messages_through_a_leader_change() {
+    scenario::run_with(&Setup { shards: 1, ..Setup::default() }, LIMIT, async |scenario| {
+        let channel = scenario.cluster.channel(1)?;
+        let declare = async || Queue::declare(&channel, "orders", false, &[]).await;
+        let orders = wait::until("the cluster to have declared queues", LIMIT, declare).await?;
+        scenario.cluster.make_leader(orders.name, 2).await?;
+        let (queue, group) = (orders.name.to_owned(), "wanted".to_owned());
+        let filter = Some(Filter { filter: Some(filter::Filter::KeyEquals("9".into())) });
+        let create = CreateGroupRequest {
+            queue: queue.clone(),
+            group: group.clone(),
+            filter,
+            ..CreateGroupRequest::default()
+        };
+        QueuesClient::new(channel.clone()).create_group(create).await?;
+        let message = |offset: u32| Message { key: (offset % 10).to_string().into(), ..Message::default() };
+        let batch = Some(MessageBatch { messages: (0..35).map(message).collect() });
+        BrokerClient::new(channel.clone())
+            .send(SendRequest { queue: queue.clone(), batch, ..SendRequest::default() })
+            .await?;
+
+        let credit = Some(Credit::default());
+        let subscribe = Subscribe { queue, group, credit, counts_prefetched: true, ..Subscribe::default() };
+        let mut consumer = orders.open(subscribe).await?;
+        assert_eq!(consumer.drain(2).await?, [(9, false), (19, false)]);
+        consumer.release(9)?;
+        assert_eq!(consumer.drain(2).await?, [(9, true)]);
+        assert_eq!(consumer.drain(0).await?, []);
+
+        scenario.cluster.kill(2)?;
+        consumer.release(19)?;
+        assert_eq!(consumer.drain(0).await?, []);
+        let got = consumer.drain(9).await?;
+        ensure!(matches!(got[..], [(19, true), (29, _)]), "{got:?}");
         Ok(())
     })
     .await;

@@ -2,6 +2,8 @@
 
 mod backlog;
 mod mailbox;
+mod nack;
+mod polls;
 
 use std::{
     mem,
@@ -19,14 +21,17 @@ use skein_proto::{
     ids::Offset,
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
     schema::node::{
-        self, Cancel, ConsumeResponse, Credit, GroupRun, Leave, StreamExtend, StreamNack, StreamSettle,
-        Subscribe, consume_request::Request,
+        self, Cancel, ConsumeResponse, Credit, GroupRun, Leave, StreamExtend, StreamSettle, Subscribe,
+        consume_request::Request,
     },
 };
 use tokio::time::Instant;
 
-pub use self::backlog::{DeliveryBacklog, History, offsets_of};
-use self::mailbox::Mailbox;
+pub use self::{
+    backlog::{DeliveryBacklog, History, offsets_of},
+    nack::Nack,
+};
+use self::{mailbox::Mailbox, polls::Polls};
 use crate::AmqpService;
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
@@ -110,7 +115,8 @@ pub struct AmqpSubscription {
     received_end: Offset,
     /// Below this offset, another consumer may have had a message too.
     contested_below: Offset,
-    unsent: Vec<(OffsetRange, Settle)>,
+    /// `None` is an ack.
+    unsent: Vec<(OffsetRange, Option<Nack>)>,
     sent_settlements: u64,
     answered_settlements: u64,
     /// The last settlement that had more than acks.
@@ -128,8 +134,11 @@ pub struct AmqpSubscription {
     /// A stream consumer has no group, so its settlements only free its prefetch.
     has_group: bool,
     is_open: bool,
-    /// Whether a poll or a cancel has no answer yet.
-    is_asking: bool,
+    /// Whether credit decides how much the leader sends.
+    uses_credit: bool,
+    polls: Polls,
+    /// Whether a cancel has no answer yet.
+    is_cancelling: bool,
     /// Whether the leader has taken back all messages not sent to the client. Later deliveries are void.
     pub has_left: bool,
     /// Whether the responses have ended.
@@ -151,6 +160,7 @@ impl AmqpSubscription {
         subscribe.credit = Some(credit);
         let (service, request) = (service.clone(), Arc::clone(context));
         let has_group = as_stream.is_none();
+        let uses_credit = has_group && !subscribe.polls;
         let opening = async move {
             match as_stream {
                 Some(options) => service.consume_stream(&request, subscribe, options, requests).await,
@@ -178,7 +188,9 @@ impl AmqpSubscription {
             ready_count: 0,
             has_group,
             is_open: false,
-            is_asking: false,
+            uses_credit,
+            polls: Polls::default(),
+            is_cancelling: false,
             has_left: false,
             has_ended: false,
         };
@@ -197,7 +209,7 @@ impl AmqpSubscription {
 
     /// Whether the stream is being opened, or a poll or a cancel has no answer yet.
     pub const fn is_asking(&self) -> bool {
-        !self.has_ended && (!self.is_open || self.is_asking)
+        !self.has_ended && (!self.is_open || self.is_cancelling || self.polls.is_pending())
     }
 
     /// Whether all requeues and rejects have their answer.
@@ -230,8 +242,7 @@ impl AmqpSubscription {
         }
         self.answered_settlements += settled.len() as u64;
         self.is_open = true;
-        self.is_asking &= !cancelled && polled.is_none();
-        self.ready_count = polled.map_or(self.ready_count, |polled| polled.ready_messages);
+        self.is_cancelling &= !cancelled;
         let has_new_leases = lease_ms > 0 || !deliveries.is_empty();
         for delivery in deliveries.into_iter().filter(|_| !self.has_left) {
             let bytes = self.message_bytes * AVERAGE_WEIGHT + delivery.batch.len() as u64;
@@ -244,6 +255,11 @@ impl AmqpSubscription {
             }
             self.backlog.push(delivery, &charge, &self.delivered);
         }
+        if let Some(polled) = polled {
+            self.ready_count = polled.ready_messages;
+            self.polls.on_answer(self.received_count, self.ready_count);
+        }
+        self.send_poll();
         if has_new_leases && !self.has_no_leases() {
             let due = Instant::now() + self.renewal_interval();
             self.renew_at = Some(self.renew_at.map_or(due, |at| at.min(due)));
@@ -271,6 +287,30 @@ impl AmqpSubscription {
 
     /// Notes a settlement, which is sent with the next.
     pub fn settle(&mut self, offsets: OffsetRange, how: Settle) {
+        let nack = (how != Settle::Ack).then(|| Nack { reject: how == Settle::Reject, ..Nack::default() });
+        self.note_settlement(offsets, nack);
+    }
+
+    /// Like [`Self::settle`], for any way to return messages.
+    pub fn nack(&mut self, offsets: OffsetRange, nack: Nack) {
+        let has_error = !nack.error.is_empty();
+        self.note_settlement(offsets, Some(nack));
+        if has_error {
+            // Many errors together could exceed the size limit of a request.
+            self.send_settlements();
+        }
+    }
+
+    /// Releases the messages not yet sent to the client. They come back unless the credit was lowered before.
+    pub fn return_backlog(&mut self) {
+        if self.has_group && self.backlog.count() > 0 {
+            let release = |range| (range, Some(Nack { release: true, ..Nack::default() }));
+            self.unsent.extend(mem::take(&mut self.backlog).offsets().map(release));
+            self.send_settlements();
+        }
+    }
+
+    fn note_settlement(&mut self, offsets: OffsetRange, how: Option<Nack>) {
         self.unacked_count = self.unacked_count.saturating_sub(offsets.count);
         match self.unsent.last_mut() {
             Some((last, last_how)) if *last_how == how && last.end() == offsets.first => {
@@ -292,6 +332,8 @@ impl AmqpSubscription {
             self.credit = credit.messages;
             self.send(Request::Credit(credit));
         }
+        self.polls.is_credit_capped = self.uses_credit && ahead > window;
+        self.send_poll();
     }
 
     /// Sends the client's settlements. A few acks wait for the answer to the last settlement instead, if the consumer
@@ -301,7 +343,7 @@ impl AmqpSubscription {
         let can_wait = !self.is_answered()
             && self.paused.is_none()
             && unsent_count < u64::from(self.credit / 4)
-            && self.unsent.iter().all(|(_, how)| *how == Settle::Ack);
+            && self.unsent.iter().all(|(_, how)| how.is_none());
         if !can_wait {
             self.send_settlements();
         }
@@ -311,19 +353,11 @@ impl AmqpSubscription {
     pub fn send_settlements(&mut self) {
         for chunk in mem::take(&mut self.unsent).chunks(SETTLE_RANGES_MAX) {
             let mut settle = StreamSettle::default();
-            for &(range, how) in chunk {
-                self.delivered.remove(range);
-                let offsets = on_wire(range);
-                let nack = |delay_ms, reject| StreamNack {
-                    offsets: Some(offsets),
-                    delay_ms,
-                    reject,
-                    error: String::new(),
-                };
+            for (range, how) in chunk {
+                self.delivered.remove(*range);
                 match how {
-                    Settle::Ack => settle.acks.push(offsets),
-                    Settle::Requeue => settle.nacks.push(nack(Some(0), false)),
-                    Settle::Reject => settle.nacks.push(nack(None, true)),
+                    None => settle.acks.push(on_wire(*range)),
+                    Some(nack) => settle.nacks.push(nack.on_wire(on_wire(*range))),
                 }
             }
             self.send_settlement(settle);
@@ -357,16 +391,18 @@ impl AmqpSubscription {
         offsets.first >= self.contested_below
     }
 
-    /// Asks the leader for one message.
+    /// Asks for one message if the stream polls, and otherwise for all ready messages within the allowance. These may
+    /// exceed the window, so the caller must go on sending the backlog and calling [`Self::grant`].
     pub fn poll(&mut self) {
-        self.is_asking = true;
-        self.send(Request::Poll(node::Poll {}));
+        self.polls.ask();
+        self.send_poll();
     }
 
     /// Stops deliveries. Unacked messages keep their leases.
     pub fn cancel(&mut self) {
         self.send_settlements();
-        self.is_asking = true;
+        self.polls.stop();
+        self.is_cancelling = true;
         self.send(Request::Cancel(Cancel {}));
     }
 
@@ -386,7 +422,7 @@ impl AmqpSubscription {
             self.send(Request::Credit(credit_for(0)));
         }
         self.send_settlements();
-        self.unsent.extend(self.delivered.iter().map(|range| (range, Settle::Requeue)));
+        self.unsent.extend(self.delivered.iter().map(|range| (range, Some(Nack::default()))));
         self.send_settlements();
         (self.backlog, self.has_left, self.unacked_count) = (DeliveryBacklog::default(), true, 0);
         self.send(Request::Leave(Leave::default()));
@@ -395,6 +431,16 @@ impl AmqpSubscription {
             self.cancel();
         }
         self.requests = None;
+    }
+
+    fn send_poll(&mut self) {
+        if self.polls.take_due(self.received_count, self.backlog.count()) {
+            if self.uses_credit {
+                // Messages take up credit until the leader has their settlement.
+                self.send_settlements();
+            }
+            self.send(Request::Poll(node::Poll {}));
+        }
     }
 
     fn has_no_leases(&self) -> bool {
