@@ -186,7 +186,7 @@ impl RequestReceiver {
                 }
                 Some(Inbound::Cancel(_)) => Box::pin(self.cancel()).await?,
                 Some(Inbound::Poll(_)) if self.polls => {
-                    _ = self.ordered_sender.send(OrderedRequest::Poll).await
+                    let _ = self.ordered_sender.send(OrderedRequest::Poll).await;
                 }
                 Some(Inbound::Poll(_)) => {
                     self.require_amqp1_level("a poll on a stream without `polls`").await?;
