@@ -6,6 +6,7 @@
 //! preceded by its length.
 
 mod amqp;
+mod amqp1;
 mod kafka;
 #[cfg(test)]
 mod replay;
@@ -74,6 +75,11 @@ pub fn archive(bytes: &[u8]) -> bool {
 /// Decodes what an AMQP client sends, and takes its messages to a consumer.
 pub fn amqp(bytes: &[u8]) -> bool {
     amqp::frames(bytes)
+}
+
+/// Decodes the frames of an AMQP 1.0 client, applies its filters, and takes its messages to a consumer.
+pub fn amqp1(bytes: &[u8]) -> bool {
+    amqp1::frames(bytes)
 }
 
 /// Decodes a Kafka request, and takes its records to a native consumer and back.

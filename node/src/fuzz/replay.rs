@@ -15,7 +15,7 @@ use skein_node_raft as raft;
 use skein_node_storage::log;
 use skein_proto::ids::ShardId;
 
-use super::{LENGTH_BYTES, amqp, archive, checkpoint, entry, kafka, record, segment, snapshot};
+use super::{LENGTH_BYTES, amqp, amqp1, archive, checkpoint, entry, kafka, record, segment, snapshot};
 
 type Target = fn(&[u8]) -> bool;
 
@@ -99,6 +99,13 @@ fn amqp_frames() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/amqp");
     let seeds = ["publish", "methods"].map(|name| (name.to_owned(), fs::read(corpus.join(name)).unwrap()));
     replay("amqp", amqp, &seeds);
+}
+
+#[test]
+fn amqp1_frames() {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/amqp1");
+    let names = ["performatives", "messages", "filters"];
+    replay("amqp1", amqp1, &names.map(|name| (name.to_owned(), fs::read(corpus.join(name)).unwrap())));
 }
 
 #[test]
