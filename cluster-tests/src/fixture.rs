@@ -5,6 +5,7 @@
 //! writing, so schedules, times to live and deduplication windows never run out.
 
 mod amqp;
+mod amqp1;
 mod kafka;
 mod labels;
 mod script;
@@ -282,6 +283,11 @@ impl<'a> LoneNode<'a> {
         if let Some(command) = command.strip_prefix("@amqp ") {
             let ran = time::timeout(COMMAND_LIMIT, amqp::run(&self.cluster, NODE, command)).await;
             return ran.context("it does not end")?.with_context(|| format!("`@amqp {command}`"));
+        }
+        if let Some(command) = command.strip_prefix("@amqp1 ") {
+            let ran = Box::pin(amqp1::run(self.cluster.amqp_address(NODE)?, command));
+            let ran = time::timeout(COMMAND_LIMIT, ran).await;
+            return ran.context("it does not end")?.with_context(|| format!("`@amqp1 {command}`"));
         }
         if let Some(command) = command.strip_prefix("@kafka ") {
             let ran = time::timeout(COMMAND_LIMIT, Box::pin(kafka::run(&self.cluster, command))).await;
