@@ -4,6 +4,7 @@
 //! one.
 
 mod amqp;
+mod amqp1;
 mod callers;
 mod clients;
 mod command_line;

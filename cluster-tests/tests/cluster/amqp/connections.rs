@@ -111,7 +111,7 @@ async fn a_stock_client_declares_publishes_and_gets(cluster: &Cluster) -> Result
 }
 
 async fn handshakes_are_refused(address: SocketAddr) -> Result<()> {
-    for beginning in [&b"AMQP\x00\x01\x00\x00"[..], b"GET / HTTP/1.1\r\n\r\n"] {
+    for beginning in [&b"AMQP\x01\x01\x00\x0a"[..], b"GET / HTTP/1.1\r\n\r\n"] {
         let mut raw = Raw::connect(address).await?;
         raw.write(beginning).await?;
         ensure!(raw.rest().await? == PROTOCOL_HEADER[..], "no header follows {beginning:?}");

@@ -19,6 +19,8 @@ use skein_client::Message;
 use skein_cluster_tests::{by_hand::next, cluster::Setup, kafka, scenario, wait};
 use tokio::net::TcpListener;
 
+use crate::amqp1::steps;
+
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// `None` until the first request, which is refused.
@@ -84,15 +86,18 @@ async fn each_sampled_message_continues_its_publishers_trace() -> Result<()> {
         record.headers.insert(kafka::text("traceparent"), Some(traceparent(4, 1).into()));
         let (_, mut leader) = kafka::leader(&scenario.cluster, "orders", 0).await?;
         ensure!(leader.produce("orders", 0, kafka::batch(&[record], None)?).await?.error_code == 0);
+        let context = (steps::ANNOTATIONS, steps::symbol_map("x-opt-traceparent", &traceparent(5, 1)));
+        let mut sender = steps::sending(&scenario.cluster, "orders").await?;
+        steps::store(&mut sender, steps::encode(&[context, steps::data("a duck")])).await?;
 
         let mut consumer = client.consumer("orders", "mail").build().await?;
-        for _ in 0..5 {
+        for _ in 0..6 {
             next(&mut consumer).await?.ack().await?;
         }
         wait::until("the spans", LIMIT, async || {
             let spans = spans.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default();
-            [1, 3, 4].into_iter().try_for_each(|trace| check_trace(&spans, trace))?;
-            ensure!(spans.len() == 12, "an unsampled message has spans: {spans:?}");
+            [1, 3, 4, 5].into_iter().try_for_each(|trace| check_trace(&spans, trace))?;
+            ensure!(spans.len() == 16, "an unsampled message has spans: {spans:?}");
             Ok(())
         })
         .await

@@ -21,6 +21,7 @@ use skein_cluster_tests::{
 use tokio::net::TcpListener;
 
 use self::{minio::Minio, site::Site};
+use crate::amqp1::steps::{self, UNUSUAL};
 
 /// Limit for one wait.
 pub(super) const LIMIT: Duration = Duration::from_secs(45);
@@ -191,10 +192,17 @@ async fn a_purge_and_a_deletion_through_amqp_are_undone() -> Result<()> {
         site.run(&cluster, &format!("seq 1 9 | skein publish {queue}; skein consume {queue} --count 2"))
             .await?;
     }
+    steps::store(&mut steps::linked(&cluster, "sections", &[]).await?, UNUSUAL.into()).await?;
+    channel.queue_delete("sections".into(), Default::default()).await?;
     channel.queue_purge("purged".into(), Default::default()).await?;
     channel.queue_delete("deleted".into(), Default::default()).await?;
     let extract = "archive extract a --before-removal purged; archive extract b --before-removal deleted";
     wait::until("both to be archived", LIMIT, async || site.run(&cluster, extract).await).await?;
+    let extract = "archive extract c --before-removal sections";
+    wait::until("the third to be archived", LIMIT, async || site.run(&cluster, extract).await).await?;
+    site.run(&cluster, "skein restore c --queue sections").await?;
+    let mut reader = steps::receiving(&cluster, "sections").await?;
+    ensure!(tokio::time::timeout(LIMIT, steps::take(&mut reader)).await??.message.ends_with(UNUSUAL));
     let restore = "skein restore a --queue purged --as copy; skein queue redrive copy --to purged
                    skein restore b --queue deleted";
     site.run(&cluster, restore).await?;

@@ -1,0 +1,8 @@
+//! Tests AMQP 1.0, frame by frame.
+
+mod access;
+mod failures;
+mod links;
+mod messages;
+mod refusals;
+pub(crate) mod steps;
