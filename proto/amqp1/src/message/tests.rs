@@ -112,7 +112,7 @@ fn every_kind_of_body_comes_back_as_sent_and_is_stored_once() {
 fn properties_and_types_survive_the_way_through_amqp_091() {
     let header = [of(0x41, &[]), of(0x50, &[200]), of(0x70, &[0, 0, 0, 9])];
     let annotations = [("x-basic-type", string("order")), ("x-cc", of(0xd0, b"\0\0\0\x01\xa1\x01k"))];
-    let sent = [&all_properties(), &all_simple_types(), BODY].concat();
+    let sent = [&all_properties()[..], &all_simple_types(), BODY].concat();
     let message = publish(&[&list(HEADER, &header), &map(ANNOTATIONS, &annotations), &sent]).unwrap();
     assert_eq!(message.message_id, "urn:uuid:abababab-abab-abab-abab-abababababab");
     assert_eq!((message.ttl_ms, message.priority, &message.reply_to[..]), (9, 200, "a b"));
@@ -173,7 +173,7 @@ fn invalid_messages_are_refused() {
 #[test]
 fn a_dead_letter_tells_its_deaths_and_loses_its_ttl_and_delay() {
     let annotations = [("x-delay", of(0x54, &[5])), ("x-opt-deaths", NULL), ("x-exchange", NULL)];
-    let sent = [&list(PROPERTIES, &[of(0x53, &[1])]), BODY, FOOTER].concat();
+    let sent = [&list(PROPERTIES, &[of(0x53, &[1])])[..], BODY, FOOTER].concat();
     let header = list(HEADER, &[NULL, NULL, of(0x52, &[9])]);
     let mut message = publish(&[&header, &map(ANNOTATIONS, &annotations), &sent]).unwrap();
     assert_eq!(message.delay_ms, 5);
@@ -219,7 +219,7 @@ fn sections_that_no_longer_fit_their_message_are_ignored() {
     let data = publish(&[&properties, BODY]).unwrap();
     assert_eq!(Sections::parse(&deliver(&data)).unwrap().to(), Some("to"));
     assert_eq!(bare(&deliver(&Message { amqp_properties: Bytes::new(), ..data.clone() })), BODY);
-    let bodies = [b"b".to_vec(), [b"body", BODY].concat(), [&all_properties(), VALUE_BODY].concat()];
+    let bodies = [b"b".to_vec(), [b"body", BODY].concat(), [&all_properties()[..], VALUE_BODY].concat()];
     for message in [data, publish(&[&properties, VALUE_BODY]).unwrap()] {
         for body in &bodies {
             let delivered = deliver(&Message { body: body.clone().into(), ..message.clone() });
@@ -247,7 +247,7 @@ proptest! {
             Bytes::from(bytes)
         };
         let annotations = map(ANNOTATIONS, &[("x-a", of(0xc1, b"\x02\xa1\x01k\xe0\x04\x02\x54\x01\x02"))]);
-        let sent = [&annotations, &all_properties(), &all_simple_types(), BODY, BODY, FOOTER].concat();
+        let sent = [&annotations[..], &all_properties(), &all_simple_types(), BODY, BODY, FOOTER].concat();
         let stored = publish(&[&sent]).unwrap();
         let mut messages = vec![
             Message { amqp1_sections: change(&stored.amqp1_sections), ..stored.clone() },

@@ -117,7 +117,7 @@ fn put_field(out: &mut Vec<u8>, value: Value<'_>) -> Option<()> {
             let text = short_id(value)?;
             put_sized(out, b'S', |out| out.put_slice(text.as_bytes()));
         }
-        (0xa0..0xc0, _) => put_sized(out, b'S', |out| out.put_slice(value.payload)),
+        (0xa0..=0xb3, _) => put_sized(out, b'S', |out| out.put_slice(value.payload)),
         (0xc1 | 0xd1, _) => {
             put_sized(out, b'F', |out| named(value).for_each(|(name, value)| put_entry(out, name, value)));
         }
