@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use skein_client::{Client, ClientConnection, Reason, Role};
-use skein_proto::broker::{
+use skein_proto::schema::broker::{
     CloseConnectionRequest, ConnectionTraffic, ConnectionUse, ListConnectionTrafficRequest,
     ListConnectionTrafficResponse, Throughput, UseKind,
 };
@@ -96,7 +96,7 @@ pub(crate) async fn run(client: &Client, args: ConnectionsArgs, output: &Output)
 /// Names a connection by its id and, if the cluster reports it, its client.
 pub(crate) async fn named(client: &Client, id: &str) -> String {
     let request = ListConnectionTrafficRequest { id: id.to_owned(), ..Default::default() };
-    let listed = client.list_connection_traffic(&request).await.unwrap_or_default();
+    let listed = client.connection_traffic(&request).await.unwrap_or_default();
     listed.connections.iter().find(|each| each.id == id).map_or_else(|| format!("{id:?}"), describe)
 }
 
@@ -112,7 +112,7 @@ async fn list(client: &Client, args: ConnectionsArgs, output: &Output) -> anyhow
         by_bytes: args.by == SortKey::Bytes,
         ..Default::default()
     };
-    let (busiest, is_too_old) = match client.list_connection_traffic(&request).await {
+    let (busiest, is_too_old) = match client.connection_traffic(&request).await {
         Err(error) if wants_all && error.reason() == Reason::NodeTooOld => (Default::default(), true),
         listed => (listed?, false),
     };
@@ -224,7 +224,7 @@ impl GroupConnections {
             if client.who_am_i().await.ok()?.user.is_some_and(|user| user.role == Role::None) {
                 return None;
             }
-            Some(Self(client.list_connection_traffic(&request).await.ok()?.connections))
+            Some(Self(client.connection_traffic(&request).await.ok()?.connections))
         };
         tokio::time::timeout(BESIDE_WAIT_MAX, listing).await.ok().flatten().unwrap_or_default()
     }

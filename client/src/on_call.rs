@@ -78,12 +78,21 @@ impl Client {
         &self,
         request: &broker::ListConnectionTrafficRequest,
     ) -> Result<skein_proto::broker::ListConnectionTrafficResponse, Error> {
+        self.connection_traffic(request).await.map(Into::into)
+    }
+
+    /// Like [`list_connection_traffic`](Self::list_connection_traffic), with the protocols added since its release.
+    #[doc(hidden)]
+    pub async fn connection_traffic(
+        &self,
+        request: &broker::ListConnectionTrafficRequest,
+    ) -> Result<broker::ListConnectionTrafficResponse, Error> {
         let answer = self.call(Repeat::Reads, None, |channel| async move {
             let mut stub =
                 ConnectionsClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
             stub.list_connection_traffic(request.clone()).await
         });
-        answer.await.map(Into::into).map_err(explain_unimplemented)
+        answer.await.map_err(explain_unimplemented)
     }
 
     /// Lists one page of queues with their unread messages and their groups of all protocols.
