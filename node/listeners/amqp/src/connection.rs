@@ -9,26 +9,22 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use skein_amqp::{
-    AMQPClass, Code, Exception, Frame, Payload, encode,
-    protocol::connection::{self, AMQPMethod as Method},
-    types::ShortString,
-};
+use skein_amqp::{Code, Exception};
 use skein_node_service::{
-    Error, ErrorKind,
+    ListedConnection, OpenConnection,
     listener::{GaugeGuard, Shed},
     meter::MeterCharge,
 };
 use tokio::time::{self, Instant, Sleep};
 
 use super::{
-    channels::{Channels, during},
     closing::{Closing, ConnectionStatus, Step},
     context::ChannelContext,
     counters::{self, Count},
     exceptions::go_elsewhere,
-    handshake::NegotiatedConnection,
+    handshake::Handshake,
     liveness::Liveness,
+    protocol::{Protocol, Received},
     shared::Shared,
     wakeup::Wakeup,
     wire::Wire,
@@ -55,21 +51,16 @@ pub(super) struct Connection {
     wire: Wire,
     input: Input,
     is_writable: bool,
-    channels: Channels,
+    protocol: Box<dyn Protocol>,
     events: FuturesUnordered<BoxFuture<'static, Event>>,
     liveness: Liveness,
     timer: Pin<Box<Sleep>>,
     ticked_at: Instant,
     overrun: MeterCharge,
-    has_published: bool,
-    blocked: Option<GaugeGuard>,
-    /// The publish that has found the node short of disk or memory.
-    blocked_frame: Option<Box<Frame>>,
-    is_renewing: bool,
     /// Whether the last round has left input unread on purpose.
     was_paused: bool,
     closing: Option<Box<Closing>>,
-    _counted: (GaugeGuard, counters::Opened),
+    _counted: (GaugeGuard, counters::Opened, ListedConnection),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,13 +75,18 @@ enum Event {
     Forced(Exception),
     Shed(Shed),
     Evicted,
-    Renewed(Result<(), Error>),
     Released,
 }
 
 impl Connection {
-    pub(super) fn new(shared: Arc<Shared>, opened: NegotiatedConnection) -> Self {
-        let NegotiatedConnection { wire, info, context, tuned, mut admitted } = opened;
+    pub(super) fn boxed(
+        handshake: Handshake,
+        context: ChannelContext,
+        mut admitted: OpenConnection,
+        liveness: Liveness,
+        protocol: Box<dyn Protocol>,
+    ) -> Box<Self> {
+        let Handshake { shared, wire, info, is_tls, .. } = handshake;
         let (now, node, closed) = (Instant::now(), Arc::clone(&shared), info.closed);
         let (host, stats) = (info.remote_addr.ip(), context.request.stats.clone().unwrap_or_default());
         let forced = async move {
@@ -103,29 +99,26 @@ impl Connection {
             }
         };
         let evicted = closed.cancelled_owned().map(|()| Event::Evicted);
-        Self {
-            channels: Channels::new(context.clone(), tuned.channel_max, &shared),
+        Box::new(Self {
             events: [forced.boxed(), evicted.boxed()].into_iter().collect(),
-            liveness: Liveness::new(tuned.heartbeat, now),
+            liveness,
             timer: Box::pin(time::sleep_until(now)),
             ticked_at: now,
             overrun: shared.overrun.charge(0),
             _counted: (
                 GaugeGuard::new(&shared.connections),
                 context.counters.open(Count::ConnectionsOpened, Count::ConnectionsClosed),
+                context.add_to_list(protocol.name(), is_tls),
             ),
             shared,
             context,
             wire,
             input: Input::Open,
             is_writable: true,
-            has_published: false,
-            blocked: None,
-            blocked_frame: None,
-            is_renewing: false,
             was_paused: false,
             closing: None,
-        }
+            protocol,
+        })
     }
 
     pub(super) async fn run(&mut self) {
@@ -137,13 +130,13 @@ impl Connection {
         let now = Instant::now();
         if self.was_paused {
             self.liveness.record_read(now);
-            self.channels.memory.reset_deadline();
+            self.protocol.memory().reset_deadline();
         }
         while let Poll::Ready(Some(event)) = self.events.poll_next_unpin(cx) {
             self.on_event(event, cx);
         }
         self.receive(cx, now);
-        if let Some(exception) = self.channels.poll(cx) {
+        if let Some(exception) = self.protocol.poll(cx) {
             self.fail(&exception);
         }
         // After the read: a node that was itself held up must not blame the client.
@@ -182,48 +175,23 @@ impl Connection {
                 }
             }
             Event::Evicted => self.drop_client("the client does not read its deliveries", cx),
-            Event::Renewed(Ok(())) => {
-                self.is_renewing = false;
-                self.send(Method::UpdateSecretOk(connection::UpdateSecretOk {}));
-            }
-            Event::Renewed(Err(error)) => {
-                // Any other error, such as a throttle, may pass, and clients reconnect after 320.
-                let is_wrong = error.kind() == ErrorKind::Unauthenticated;
-                let code = if is_wrong { Code::NotAllowed } else { Code::ConnectionForced };
-                let exception = Exception::new(code, format_args!("New secret was refused: {error}"));
-                self.fail(&exception.during(connection::CLASS_ID, connection::UpdateSecret::METHOD_ID));
-            }
             Event::Released => self.begin_closing().released(),
         }
     }
 
     /// Reads, and passes on all frames that have arrived, until the socket is dry or the connection must wait.
     fn receive(&mut self, cx: &mut Context<'_>, now: Instant) {
-        let (mut reads, mut has_checked_pressure) = (0, false);
+        let mut reads = 0;
         loop {
             self.was_paused = self.is_paused();
             if self.was_paused || self.input != Input::Open {
                 return;
             }
-            let frame = match self.blocked_frame.take() {
-                Some(blocked_frame) => Ok(Some(*blocked_frame)),
-                None => self.wire.next_frame(self.context.client.frame_max),
-            };
-            match frame {
-                Ok(Some(frame)) if self.closing.is_some() => self.on_frame_while_closing(&frame),
-                Ok(Some(frame)) => {
-                    if matches!(frame.payload, Payload::Publish(_)) && !has_checked_pressure {
-                        (has_checked_pressure, self.has_published) = (true, true);
-                        if self.block_if_short() {
-                            self.blocked_frame = Some(Box::new(frame));
-                            continue;
-                        }
-                    }
-                    if let Err(exception) = self.on_frame(frame, cx) {
-                        self.fail(&exception);
-                    }
-                }
-                Err(bad) => self.fail(&bad.exception),
+            match self.protocol.receive(&mut self.wire, self.closing.is_some()) {
+                Ok(Some(Received::Other)) => {}
+                Ok(Some(Received::Close)) => self.begin_closing().received_close(),
+                Ok(Some(Received::CloseOk)) => self.begin_closing().received_close_ok(),
+                Err(exception) => self.fail(&exception),
                 Ok(None) if reads == READS_MAX => return cx.waker().wake_by_ref(),
                 Ok(None) => match self.wire.poll_read(cx) {
                     Poll::Pending => return,
@@ -242,54 +210,8 @@ impl Connection {
         }
     }
 
-    fn on_frame(&mut self, Frame { channel, payload }: Frame, cx: &Context<'_>) -> Result<(), Exception> {
-        match (channel, payload) {
-            (0, Payload::Heartbeat) => {}
-            (0, Payload::Method(AMQPClass::Connection(Method::Close(_)))) => {
-                self.begin_closing().received_close();
-            }
-            (0, Payload::Method(AMQPClass::Connection(Method::UpdateSecret(update)))) => {
-                let ChannelContext { service, request, .. } = self.context.clone();
-                let secret = String::from_utf8_lossy(update.new_secret.as_bytes()).into_owned();
-                self.is_renewing = true;
-                self.events
-                    .push(async move { Event::Renewed(service.renew_login(&request, secret).await) }.boxed());
-                cx.waker().wake_by_ref();
-            }
-            (0, Payload::Header(_) | Payload::Body(_)) => {
-                return Err(Exception::new(Code::UnexpectedFrame, "content on channel 0"));
-            }
-            (0, other) => {
-                let exception =
-                    Exception::new(Code::ChannelError, "unexpected method in connection state running");
-                return Err(during(exception, &other));
-            }
-            (_, Payload::Heartbeat) => {
-                return Err(Exception::new(
-                    Code::UnexpectedFrame,
-                    format_args!("heartbeat on channel {channel}"),
-                ));
-            }
-            (_, payload) => return self.channels.accept(channel, payload, &self.shared),
-        }
-        Ok(())
-    }
-
-    fn on_frame_while_closing(&mut self, frame: &Frame) {
-        match (frame.channel, &frame.payload) {
-            (0, Payload::Method(AMQPClass::Connection(Method::Close(_)))) => {
-                self.begin_closing().received_close();
-            }
-            (0, Payload::Method(AMQPClass::Connection(Method::CloseOk(_)))) => {
-                self.begin_closing().received_close_ok();
-            }
-            _ => {}
-        }
-    }
-
     fn is_paused(&self) -> bool {
-        let waits =
-            self.blocked.is_some() || self.is_renewing || self.is_overrun() || !self.channels.has_capacity();
+        let waits = self.is_overrun() || !self.protocol.has_capacity();
         waits && self.closing.is_none()
     }
 
@@ -297,16 +219,6 @@ impl Connection {
         let bytes = self.overrun.amount();
         bytes > OVERRUN_BYTES_MAX
             || (bytes > OVERRUN_BYTES_SCARCE && self.shared.overrun.used() > self.shared.overrun_bytes_max)
-    }
-
-    /// Blocks the connection if the node is short of disk or memory, and returns whether it has.
-    fn block_if_short(&mut self) -> bool {
-        let Some(reason) = self.context.service.amqp().pressure() else { return false };
-        self.blocked = Some(GaugeGuard::new(&self.shared.blocked));
-        if self.context.client.capabilities.connection_blocked {
-            self.send(Method::Blocked(connection::Blocked { reason: ShortString::truncated(reason) }));
-        }
-        true
     }
 
     fn write(&mut self, cx: &mut Context<'_>, now: Instant) {
@@ -327,38 +239,30 @@ impl Connection {
 
     /// Returns how often [`tick`](Self::tick) is needed.
     fn period(&mut self) -> Option<Duration> {
-        if self.blocked.is_some() || self.closing.is_some() {
+        if self.protocol.is_blocked() || self.closing.is_some() {
             return Some(SHORT_PERIOD);
         }
-        let is_watched = self.was_paused || self.channels.memory.due().is_some();
+        let is_watched = self.was_paused || self.protocol.memory().due().is_some();
         self.liveness.period().into_iter().chain(is_watched.then_some(LONG_PERIOD)).min()
     }
 
     fn tick(&mut self, cx: &mut Context<'_>, now: Instant) {
         self.ticked_at = now;
         if self.liveness.needs_heartbeat(now) && self.wire.is_flushed() {
-            self.wire.output.append(encode::heartbeat);
+            self.wire.output.append(|out| self.protocol.heartbeat(out));
         }
         if self.closing.is_some() {
             return;
         }
         if let Some(why) = self.liveness.verdict(now) {
             self.drop_client(why, cx);
-        } else if self.channels.memory.due().is_some_and(|due| now >= due) {
+        } else if self.protocol.memory().due().is_some_and(|due| now >= due) {
             self.fail(&Exception::new(
                 Code::ResourceError,
                 "the body of a large message has not arrived in time",
             ));
-        } else if self.blocked.is_none() {
-            // A publisher that has filled its channels sends no publish that would be noticed.
-            if self.has_published && !self.channels.has_capacity() {
-                self.block_if_short();
-            }
-        } else if self.context.service.amqp().pressure().is_none() {
-            self.blocked = None;
-            if self.context.client.capabilities.connection_blocked {
-                self.send(Method::Unblocked(connection::Unblocked {}));
-            }
+        } else {
+            self.protocol.tick();
         }
     }
 
@@ -366,7 +270,7 @@ impl Connection {
     fn close_further(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         while let Some(closing) = &mut self.closing {
             let seen = ConnectionStatus {
-                have_channels_ended: self.channels.have_ended(),
+                have_channels_ended: self.protocol.have_ended(),
                 has_input_ended: self.input != Input::Open,
                 is_garbled: self.wire.is_garbled(),
                 is_flushed: self.wire.is_flushed(),
@@ -377,7 +281,7 @@ impl Connection {
             let output = &self.wire.output;
             match step {
                 Step::Release => {
-                    self.channels.abort();
+                    self.protocol.abort();
                     let ChannelContext { service, request, .. } = self.context.clone();
                     let release = async move { service.amqp().close_connection(&request).await };
                     self.events
@@ -385,12 +289,11 @@ impl Connection {
                 }
                 Step::SendClose(exception) => {
                     output.seal();
-                    output.append_own(|out| encode::close(out, 0, &exception));
+                    output.append_own(|out| self.protocol.close(out, Some(exception)));
                 }
                 Step::SendCloseOk => {
                     output.seal();
-                    let method = AMQPClass::Connection(Method::CloseOk(connection::CloseOk {}));
-                    output.append_own(|out| encode::method(out, 0, &method));
+                    output.append_own(|out| self.protocol.close(out, None));
                 }
                 Step::HangUp => self.hang_up(cx),
                 Step::End => return true,
@@ -416,8 +319,7 @@ impl Connection {
 
     fn begin_closing(&mut self) -> &mut Closing {
         self.closing.get_or_insert_with(|| {
-            (self.blocked, self.blocked_frame) = (None, None);
-            self.channels.finish();
+            self.protocol.finish();
             Box::new(Closing::new(Instant::now()))
         })
     }
@@ -436,9 +338,5 @@ impl Connection {
             let remote_addr = request.remote_addr.map(tracing::field::display);
             tracing::info!(remote_addr, user = ?client.user, name = ?client.name, why, "an AMQP connection is closed");
         }
-    }
-
-    fn send(&self, method: Method) {
-        self.wire.output.append(|out| encode::method(out, 0, &AMQPClass::Connection(method)));
     }
 }

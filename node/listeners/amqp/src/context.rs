@@ -9,7 +9,7 @@ use skein_proto::{names, schema::node::ClientProtocol};
 
 use super::{counters::Stripe, output::Output};
 
-/// One channel. Clones share everything.
+/// One channel, or one session of AMQP 1.0. Clones share everything.
 #[derive(Clone)]
 pub(super) struct ChannelContext {
     pub(super) number: u16,
@@ -52,8 +52,8 @@ pub(super) struct Capabilities {
 
 impl ChannelContext {
     /// Shows its connection in the list of connections, until the result is dropped.
-    pub(super) fn add_to_list(&self, is_tls: bool) -> ListedConnection {
-        let listed = self.service.list_connection(&self.request, ClientProtocol::Amqp, is_tls);
+    pub(super) fn add_to_list(&self, protocol: ClientProtocol, is_tls: bool) -> ListedConnection {
+        let listed = self.service.list_connection(&self.request, protocol, is_tls);
         let Client { name, product, .. } = &*self.client;
         listed.set_client_name(if name.is_empty() { product } else { name });
         listed

@@ -42,6 +42,23 @@ pub(super) fn refusal(error: &Error, context: &ChannelContext, subject: Subject<
     Exception::new(code, explanation)
 }
 
+pub(super) fn refused_publish(error: &Error, context: &ChannelContext, exchange: &str) -> Exception {
+    if error.reason_code() == Some(Reason::Reserved) {
+        let why = format!("cannot publish to internal exchange '{exchange}' in vhost '{}'", context.vhost());
+        return Exception::new(Code::AccessRefused, why);
+    }
+    refusal(error, context, Subject::Exchange(if exchange.is_empty() { "amq.default" } else { exchange }))
+}
+
+/// Refuses a message that names another user than its publisher.
+pub(super) fn check_user_id(claimed: Option<&[u8]>, context: &ChannelContext) -> Result<(), Exception> {
+    let user = &context.client.user;
+    let Some(claimed) = claimed.filter(|claimed| *claimed != user.as_bytes()) else { return Ok(()) };
+    let claimed = String::from_utf8_lossy(claimed);
+    let why = format!("user_id property set to '{claimed}' but authenticated user was '{user}'");
+    Err(Exception::new(Code::PreconditionFailed, why))
+}
+
 /// Maps the error of an atomic commit. An unknown outcome closes the connection, so that 406 always means no effect.
 pub(super) fn failed_commit(error: &Error) -> Exception {
     match code_of(error) {

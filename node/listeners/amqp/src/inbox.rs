@@ -6,51 +6,35 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use bytes::Bytes;
-use skein_amqp::{
-    AMQPClass, Ack, Exception, Published,
-    protocol::{basic, exchange, queue},
-    types::{AMQPValue, FieldTable},
-};
 use skein_node_env::lock::Mutex;
 use skein_node_service::meter::{Meter, MeterCharge};
-use tokio::sync::OwnedSemaphorePermit;
-
-/// The cost of a request besides its bytes.
-const REQUEST_OVERHEAD_BYTES: usize = size_of::<Request>();
-
-/// The cost of a decoded table that is not empty, and of each value in it, besides their texts.
-const TABLE_OVERHEAD_BYTES: usize = 640;
-const VALUE_OVERHEAD_BYTES: usize = 128;
 
 /// A smaller message that has to wait is copied: it would keep all of its read in memory.
 const COPY_BELOW_BYTES: usize = 4 << 10;
 
-/// A client's request to a channel.
-pub(super) enum Request {
-    /// With its part of the node's memory for large messages, if it has needed any.
-    Publish(Published, Option<OwnedSemaphorePermit>),
-    Ack(Ack),
-    Method(AMQPClass),
-    /// A publish that was refused while it was read.
-    Refused(Exception),
+/// A request that can wait in an inbox.
+pub(super) trait Queued {
+    /// Estimates the memory that it holds.
+    fn bytes(&self) -> usize;
+
+    /// Copies its bytes out of the buffer that they were read into.
+    fn detach(&mut self) {}
 }
 
 /// Shared by a channel and the reader of its connection.
-#[derive(Clone)]
-pub(super) struct Inbox(Arc<Mutex<State>>);
+pub(super) struct Inbox<R>(Arc<Mutex<State<R>>>);
 
 /// All requests that had gathered.
-pub(super) struct Burst {
-    pub(super) requests: Vec<Request>,
+pub(super) struct Burst<R> {
+    pub(super) requests: Vec<R>,
     /// Whether no others will follow.
     pub(super) is_last: bool,
     /// Their part of the connection's backlog.
     pub(super) charge: MeterCharge,
 }
 
-struct State {
-    requests: Vec<Request>,
+struct State<R> {
+    requests: Vec<R>,
     charge: MeterCharge,
     /// `Some` while the channel has nothing to do.
     idle: Option<Waker>,
@@ -58,7 +42,13 @@ struct State {
     is_finished: bool,
 }
 
-impl Inbox {
+impl<R> Clone for Inbox<R> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<R: Queued> Inbox<R> {
     /// The requests count towards `backlog`, in bytes.
     pub(super) fn new(backlog: &Meter) -> Self {
         let charge = backlog.charge(0);
@@ -67,22 +57,16 @@ impl Inbox {
     }
 
     /// Adds a request, unless the inbox is finished.
-    pub(super) fn push(&self, mut request: Request) {
+    pub(super) fn push(&self, mut request: R) {
         let mut state = self.state();
         if state.is_finished {
             return;
         }
         let bytes = request.bytes();
-        if let Request::Publish(message, _) = &mut request
-            && state.is_busy
-            && bytes < COPY_BELOW_BYTES
-        {
-            let Published { exchange, routing_key, properties, body, .. } = message;
-            for part in [exchange, routing_key, properties, body] {
-                *part = Bytes::copy_from_slice(part);
-            }
+        if state.is_busy && bytes < COPY_BELOW_BYTES {
+            request.detach();
         }
-        let amount = state.charge.amount() + bytes + REQUEST_OVERHEAD_BYTES;
+        let amount = state.charge.amount() + bytes + size_of::<R>();
         state.charge.set(amount);
         state.requests.push(request);
         state.wake();
@@ -95,7 +79,7 @@ impl Inbox {
         state.wake();
     }
 
-    pub(super) fn take(&self) -> Burst {
+    pub(super) fn take(&self) -> Burst<R> {
         let mut state = self.state();
         state.is_busy = true;
         let requests = mem::take(&mut state.requests);
@@ -112,58 +96,15 @@ impl Inbox {
         Poll::Pending
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, State<R>> {
         self.0.lock()
     }
 }
 
-impl State {
+impl<R> State<R> {
     fn wake(&mut self) {
         if let Some(channel) = self.idle.take() {
             channel.wake();
         }
     }
-}
-
-impl Request {
-    /// Estimates the memory that it holds.
-    fn bytes(&self) -> usize {
-        let table = match self {
-            Self::Publish(Published { exchange, routing_key, properties, body, .. }, _) => {
-                return exchange.len() + routing_key.len() + properties.len() + body.len();
-            }
-            Self::Method(
-                AMQPClass::Basic(basic::AMQPMethod::Consume(basic::Consume { arguments, .. }))
-                | AMQPClass::Exchange(
-                    exchange::AMQPMethod::Declare(exchange::Declare { arguments, .. })
-                    | exchange::AMQPMethod::Bind(exchange::Bind { arguments, .. })
-                    | exchange::AMQPMethod::Unbind(exchange::Unbind { arguments, .. }),
-                )
-                | AMQPClass::Queue(
-                    queue::AMQPMethod::Declare(queue::Declare { arguments, .. })
-                    | queue::AMQPMethod::Bind(queue::Bind { arguments, .. })
-                    | queue::AMQPMethod::Unbind(queue::Unbind { arguments, .. }),
-                ),
-            ) => arguments,
-            Self::Method(_) | Self::Ack(_) | Self::Refused(_) => return 0,
-        };
-        table_bytes(table)
-    }
-}
-
-/// The decoder has bounded the depth.
-fn table_bytes(table: &FieldTable) -> usize {
-    let entries: usize = table.into_iter().map(|(name, value)| name.len() + value_bytes(value)).sum();
-    if entries == 0 { 0 } else { TABLE_OVERHEAD_BYTES + entries }
-}
-
-fn value_bytes(value: &AMQPValue) -> usize {
-    let inner = match value {
-        AMQPValue::LongString(text) => text.len(),
-        AMQPValue::ByteArray(bytes) => bytes.len(),
-        AMQPValue::FieldArray(array) => array.into_iter().map(value_bytes).sum(),
-        AMQPValue::FieldTable(table) => table_bytes(table),
-        _ => 0,
-    };
-    VALUE_OVERHEAD_BYTES + inner
 }

@@ -1,15 +1,12 @@
-//! AMQP 0-9-1, as RabbitMQ speaks it.
+//! AMQP 0-9-1 and 1.0, as RabbitMQ speaks them. The modules `v0` and `v1` have the parts that differ.
 //!
 //! One task serves a connection. It reads frames, passes them to their channels, lets the channels run, and writes
 //! their output. A channel is a future within that task, so a message changes no thread on its way, and a channel that
 //! waits holds up no other.
 
-mod channel;
-mod channels;
 mod closing;
 mod connection;
 mod consumers;
-mod content;
 mod context;
 mod counters;
 mod declarations;
@@ -17,11 +14,13 @@ mod exceptions;
 mod handshake;
 mod inbox;
 mod liveness;
+mod memory;
 mod output;
-mod publishes;
-mod replies;
+mod protocol;
 mod sasl;
 mod shared;
+mod v0;
+mod v1;
 mod wakeup;
 mod wire;
 
@@ -30,9 +29,10 @@ use std::sync::Arc;
 use skein_node_config::AmqpConfig;
 use skein_node_env::{Env, tasks::boxed, telemetry::Metrics};
 use skein_node_service::{ServiceSlot, listener::IncomingConnection};
+use tokio::time;
 use tokio_util::sync::CancellationToken;
 
-use self::{connection::Connection, shared::Shared};
+use self::{connection::Connection, handshake::Handshake, shared::Shared};
 
 /// Serves the AMQP connections of one node. Clones share everything.
 #[derive(Clone)]
@@ -70,13 +70,19 @@ impl AmqpListener {
     /// Serves a connection until it has ended, and all that was read from it is done.
     #[boxed]
     pub async fn serve(self, incoming: IncomingConnection) {
-        let is_tls = incoming.is_tls;
-        // Each part is boxed, so that an open connection does not keep the memory of its handshake.
-        let opened = Box::pin(handshake::open(&self.0, incoming)).await;
-        let _listed = opened.as_ref().map(|opened| opened.context.add_to_list(is_tls));
-        let Some(mut connection) = opened.map(|opened| Box::new(Connection::new(self.0, opened))) else {
-            return;
-        };
-        connection.run().await;
+        // Boxed, so that an open connection does not keep the memory of its handshake.
+        let opened = Box::pin(self.open(incoming)).await;
+        if let Some(mut connection) = opened {
+            connection.run().await;
+        }
+    }
+
+    async fn open(self, incoming: IncomingConnection) -> Option<Box<Connection>> {
+        let mut handshake = Handshake::new(self.0, incoming);
+        let header = time::timeout_at(handshake.deadline, handshake.receive_header()).await.ok()?.ok()?;
+        match header {
+            [b'A', b'M', b'Q', b'P', _, 1, 0, 0] => v1::open(handshake, header).await,
+            _ => v0::open(handshake, header).await,
+        }
     }
 }

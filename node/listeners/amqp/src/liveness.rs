@@ -9,8 +9,10 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// When a client was last heard and last written to.
 pub(super) struct Liveness {
-    /// `None` if the client wants no heartbeats.
+    /// `None` if the client need not send heartbeats.
     timeout: Option<Duration>,
+    /// `None` if the client wants no heartbeats.
+    pub(super) client_timeout: Option<Duration>,
     read_at: Instant,
     pub(super) written_at: Instant,
     stalled_at: Option<Instant>,
@@ -19,7 +21,7 @@ pub(super) struct Liveness {
 impl Liveness {
     pub(super) fn new(heartbeat_s: u16, now: Instant) -> Self {
         let timeout = (heartbeat_s > 0).then(|| Duration::from_secs(heartbeat_s.into()));
-        Self { timeout, read_at: now, written_at: now, stalled_at: None }
+        Self { timeout, client_timeout: timeout, read_at: now, written_at: now, stalled_at: None }
     }
 
     /// Notes that the client has sent something, or that the node has not listened.
@@ -35,12 +37,12 @@ impl Liveness {
     /// Returns how often the two methods below must be asked.
     pub(super) fn period(&self) -> Option<Duration> {
         let stall = self.stalled_at.map(|_| STALL_MAX / 10);
-        self.timeout.map(|timeout| timeout / 2).into_iter().chain(stall).min()
+        self.timeout.into_iter().chain(self.client_timeout).map(|timeout| timeout / 2).chain(stall).min()
     }
 
     /// With the period above, the node is never silent for more than three quarters of the timeout.
     pub(super) fn needs_heartbeat(&self, now: Instant) -> bool {
-        self.timeout.is_some_and(|timeout| now - self.written_at >= timeout / 4)
+        self.client_timeout.is_some_and(|timeout| now - self.written_at >= timeout / 4)
     }
 
     /// Returns why the client is taken for dead, if it is.

@@ -1,4 +1,4 @@
-//! Reads a client's credentials from its answer to `connection.start`.
+//! Reads a client's credentials from its SASL response.
 
 use std::sync::Arc;
 

@@ -11,17 +11,26 @@ use skein_node_env::{
 };
 use skein_node_service::{
     ServiceSlot,
-    listener::{Shed, ShedPolicy, ShedWatch},
+    listener::{GaugeGuard, Shed, ShedPolicy, ShedWatch},
     meter::Meter,
 };
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{counters::Counters, exceptions::go_elsewhere};
+use super::{
+    counters::{Count, Counters, Opened, Stripe},
+    exceptions::go_elsewhere,
+};
 
 /// How long a node whose peers are dead keeps its clients: much longer than an election, and shorter than the others
 /// wait before they delete its exclusive queues.
 const CUT_OFF_MAX: Duration = Duration::from_secs(10);
+
+/// The most channels of a node. An idle one costs a few KiB.
+const NODE_CHANNELS_MAX: i64 = 1 << 18;
+
+/// The most links of AMQP 1.0 on a node.
+const NODE_LINKS_MAX: usize = 1 << 18;
 
 pub(super) struct Shared {
     pub(super) env: Env,
@@ -33,7 +42,8 @@ pub(super) struct Shared {
     pub(super) overrun: Meter,
     pub(super) overrun_bytes_max: usize,
     pub(super) connections: Gauge,
-    pub(super) channels: Gauge,
+    channels: Gauge,
+    pub(super) links: Meter,
     pub(super) blocked: Gauge,
     pub(super) errors: Counter,
     pub(super) counters: Arc<Counters>,
@@ -59,6 +69,7 @@ impl Shared {
             overrun_bytes_max: budget_bytes,
             connections: Gauge::default(),
             channels: Gauge::default(),
+            links: Meter::new(NODE_LINKS_MAX),
             blocked: Gauge::default(),
             errors: Counter::default(),
             counters: Arc::default(),
@@ -75,6 +86,17 @@ impl Shared {
         metrics.register("skein_amqp_connections_blocked", blocked, self.blocked.clone());
         let errors = "AMQP connections that the node has closed because of an error.";
         metrics.register("skein_amqp_connection_errors_total", errors, self.errors.clone());
+    }
+
+    /// Counts a channel or a session until the result is dropped.
+    pub(super) fn open_channel(&self, counters: &Arc<Stripe>) -> Result<(GaugeGuard, Opened), Exception> {
+        if self.channels.get() >= NODE_CHANNELS_MAX {
+            let explanation = format!(
+                "number of channels opened on this node has reached the maximum allowed limit of {NODE_CHANNELS_MAX}"
+            );
+            return Err(Exception::new(Code::NotAllowed, explanation));
+        }
+        Ok((GaugeGuard::new(&self.channels), counters.open(Count::ChannelsOpened, Count::ChannelsClosed)))
     }
 
     /// Waits until the node serves no clients, and returns the exception to send them.

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::FutureExt as _;
-use skein_amqp::{BadFrame, Frame};
+use skein_amqp::{BadFrame, Exception, Frame};
 use skein_node_env::net::Socket;
 use tokio::{
     io::{AsyncRead as _, AsyncWrite as _, ReadBuf},
@@ -67,6 +67,14 @@ impl Wire {
                 self.discard_input();
             }
         })
+    }
+
+    /// Like [`Self::next_frame`], for AMQP 1.0.
+    pub(super) fn next_v1_frame(
+        &mut self,
+        frame_max: u32,
+    ) -> Result<Option<skein_amqp1::frame::Frame>, Exception> {
+        skein_amqp1::frame::decode(&mut self.received, frame_max).inspect_err(|_| self.discard_input())
     }
 
     /// Discards buffered and future input.

@@ -24,14 +24,14 @@ const FILTER_VALUE: &str = "x-stream-filter-value";
 
 /// A consumer's arguments. As with RabbitMQ, arguments that mean nothing to any queue are ignored.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Arguments {
-    pub(super) priority: i32,
-    pub(super) timeout: Option<Duration>,
-    pub(super) as_stream: Option<StreamOptions>,
+pub(crate) struct Arguments {
+    pub(crate) priority: i32,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) as_stream: Option<StreamOptions>,
 }
 
 impl Arguments {
-    pub(super) fn parse(
+    pub(crate) fn parse(
         table: &FieldTable,
         queue: &str,
         vhost: &str,
@@ -75,16 +75,16 @@ impl Arguments {
 }
 
 /// Refuses what a stream consumer cannot do.
-pub(super) fn check_stream(consumer: &Consumer, vhost: &str) -> Result<(), Exception> {
+pub(crate) fn check_stream(consumer: &Consumer, vhost: &str) -> Result<(), Exception> {
     let terms = &consumer.terms;
     let Some(options) = &terms.as_stream else { return Ok(()) };
     let (code, why) = if terms.tag.is_none() {
         (Code::NotImplemented, "basic.get not supported by stream queues")
     } else if terms.subscribe.priority != 0 {
         (Code::PreconditionFailed, "invalid arg 'x-priority' for stream")
-    } else if terms.prefetch == 0 {
+    } else if terms.prefetch == 0 && terms.link_credit.is_none() {
         (Code::PreconditionFailed, "consumer prefetch count is not set for stream")
-    } else if terms.no_ack {
+    } else if terms.no_ack && terms.link_credit.is_none() {
         (Code::NotImplemented, "automatic acknowledgement not supported by stream")
     } else if consumer.subscriptions.len() > 1 && matches!(options.start, Some(Position::Offset(1..))) {
         (Code::PreconditionFailed, "each partition has its own offsets; consume one partition of")
@@ -94,7 +94,8 @@ pub(super) fn check_stream(consumer: &Consumer, vhost: &str) -> Result<(), Excep
     Err(Exception::new(code, format_args!("{why} queue '{}' in vhost '{vhost}'", terms.subscribe.queue)))
 }
 
-fn start(given: Kind, is_time: bool, now_ms: u64) -> Option<Position> {
+/// Reads where a stream consumer begins. A time is in seconds.
+pub(crate) fn start(given: Kind, is_time: bool, now_ms: u64) -> Option<Position> {
     Some(match given {
         Kind::Integer(time_s) if is_time => Position::TimeMs(time_s.cast_unsigned().saturating_mul(1_000)),
         Kind::Integer(offset) => Position::Offset(offset.max(0).unsigned_abs()),
@@ -108,7 +109,8 @@ fn start(given: Kind, is_time: bool, now_ms: u64) -> Option<Position> {
     })
 }
 
-fn filter(given: Option<Kind>, matches_unfiltered: bool) -> Option<Filter> {
+/// Reads the filter values of a stream consumer: a text, or a list of them.
+pub(crate) fn filter(given: Option<Kind>, matches_unfiltered: bool) -> Option<Filter> {
     let of = |test| Filter { filter: Some(test) };
     let equals = |kind| match kind {
         Some(Kind::Text(value)) => {

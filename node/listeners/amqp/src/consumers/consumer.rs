@@ -7,7 +7,7 @@ use skein_amqp::{Framing, Outgoing, types::ShortString};
 use skein_node_service::subscription::{
     Allowance, AmqpSubscription, DeliverySource, Feed, Settle, StreamOptions,
 };
-use skein_proto::{limits::CREDIT_MESSAGES_MAX, partitions, schema::node::Subscribe};
+use skein_proto::{limits::CREDIT_MESSAGES_MAX, names::DEFAULT_GROUP, partitions, schema::node::Subscribe};
 use tokio::time::Instant;
 
 use super::{
@@ -17,26 +17,28 @@ use super::{
 };
 
 /// A consumer's turn ends after this many bytes.
-const TURN_BYTES: usize = 64 << 10;
+pub(crate) const TURN_BYTES: usize = 64 << 10;
 
 /// The consumer options that a client has requested.
 #[derive(Clone)]
-pub(super) struct ConsumerSettings {
+pub(crate) struct ConsumerSettings {
     /// `None` for the consumer that serves `basic.get` on a queue.
-    pub(super) tag: Option<ShortString>,
+    pub(crate) tag: Option<ShortString>,
     /// With the name of the whole queue.
-    pub(super) subscribe: Subscribe,
+    pub(crate) subscribe: Subscribe,
     /// Set for a stream consumer, which has no group.
-    pub(super) as_stream: Option<StreamOptions>,
-    pub(super) no_ack: bool,
+    pub(crate) as_stream: Option<StreamOptions>,
+    pub(crate) no_ack: bool,
     /// 0: no limit.
-    pub(super) prefetch: u16,
-    pub(super) timeout: Option<Duration>,
+    pub(crate) prefetch: u16,
+    /// With AMQP 1.0, how many more messages the client takes. Unlike a prefetch, an ack returns none.
+    pub(crate) link_credit: Option<u32>,
+    pub(crate) timeout: Option<Duration>,
 }
 
 /// How far a consumer is on its way to its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(crate) enum State {
     Active,
     /// Messages that the leader has already sent are still delivered.
     Cancelling,
@@ -47,22 +49,22 @@ pub(super) enum State {
 }
 
 /// A consumer, from its first request until its last stream has ended.
-pub(super) struct Consumer {
+pub(crate) struct Consumer {
     id: u64,
-    pub(super) terms: ConsumerSettings,
-    pub(super) state: State,
-    pub(super) subscriptions: Vec<AmqpSubscription>,
-    pub(super) is_partitioned: bool,
+    pub(crate) terms: ConsumerSettings,
+    pub(crate) state: State,
+    pub(crate) subscriptions: Vec<AmqpSubscription>,
+    pub(crate) is_partitioned: bool,
     /// Whether its queue is a quorum queue, whose messages say how often they were delivered.
-    pub(super) counts_deliveries: bool,
+    pub(crate) counts_deliveries: bool,
     /// The partition that is looked at first.
-    pub(super) next_partition: usize,
+    pub(crate) next_partition: usize,
     /// When it has last served `basic.get`.
-    pub(super) used_at: Instant,
+    pub(crate) used_at: Instant,
 }
 
 impl Consumer {
-    pub(super) fn new(id: u64, terms: ConsumerSettings, is_partitioned: bool) -> Self {
+    pub(crate) fn new(id: u64, terms: ConsumerSettings, is_partitioned: bool) -> Self {
         Self {
             id,
             terms,
@@ -75,7 +77,7 @@ impl Consumer {
         }
     }
 
-    pub(super) fn record_stats(&self, context: &ChannelContext) {
+    pub(crate) fn record_stats(&self, context: &ChannelContext) {
         let (terms, mut stats) = (&self.terms, context.stats.lock());
         let listed = stats.consumers.entry(self.id).or_default();
         if listed.queue.is_empty() {
@@ -91,7 +93,7 @@ impl Consumer {
     }
 
     /// Subscribes to the next partition, or to the queue if it has none.
-    pub(super) fn subscribe(&mut self, context: &ChannelContext, allowance: u64) -> Feed {
+    pub(crate) fn subscribe(&mut self, context: &ChannelContext, allowance: u64) -> Feed {
         let (mut subscribe, partition) = (self.terms.subscribe.clone(), self.subscriptions.len());
         if self.is_partitioned {
             subscribe.queue =
@@ -99,6 +101,9 @@ impl Consumer {
         }
         let source = DeliverySource { consumer: self.id, partition };
         let as_stream = self.terms.as_stream.clone();
+        // For a stream consumer it sets the size of responses, and a link has no credit yet.
+        let allowance =
+            if as_stream.is_some() && self.terms.link_credit.is_some() { u64::MAX } else { allowance };
         let (subscription, feed) = AmqpSubscription::open(
             context.service.amqp(),
             &context.request,
@@ -112,33 +117,36 @@ impl Consumer {
     }
 
     /// Whether its unacked messages count towards a prefetch limit.
-    pub(super) const fn is_limited(&self) -> bool {
+    pub(crate) const fn is_limited(&self) -> bool {
         self.terms.tag.is_some() && !self.terms.no_ack
     }
 
-    pub(super) fn unacked_count(&self) -> u64 {
+    pub(crate) fn unacked_count(&self) -> u64 {
         self.subscriptions.iter().map(AmqpSubscription::unacked_count).sum()
     }
 
-    pub(super) fn backlog_count(&self) -> u64 {
+    pub(crate) fn backlog_count(&self) -> u64 {
         self.subscriptions.iter().map(|subscription| subscription.backlog.count()).sum()
     }
 
-    pub(super) fn is_answered(&self) -> bool {
+    pub(crate) fn is_answered(&self) -> bool {
         self.subscriptions.iter().all(AmqpSubscription::is_answered)
     }
 
     /// Returns how many partitions to serve between two sums over all, so that the work stays linear.
-    pub(super) fn partitions_at_once(&self) -> usize {
+    pub(crate) fn partitions_at_once(&self) -> usize {
         self.subscriptions.len().div_ceil(16)
     }
 
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.is_answered() && self.unacked_count() == 0
     }
 
     /// Returns how many more messages the client may be sent, if the channel's prefetch leaves `channel_allowance`.
-    pub(super) fn allowance(&self, channel_allowance: u64) -> u64 {
+    pub(crate) fn allowance(&self, channel_allowance: u64) -> u64 {
+        if let Some(credit) = self.terms.link_credit {
+            return u64::from(CREDIT_MESSAGES_MAX).saturating_sub(self.unacked_count()).min(credit.into());
+        }
         let limit = match self.terms.prefetch {
             // As with RabbitMQ, it uses none of the channel's prefetch, but waits while that is used up.
             _ if !self.is_limited() => return if channel_allowance == 0 { 0 } else { u64::MAX },
@@ -149,7 +157,7 @@ impl Consumer {
     }
 
     /// Sends the client's settlements and credit to the leaders.
-    pub(super) fn flush(&mut self, of_channel: Allowance) {
+    pub(crate) fn flush(&mut self, of_channel: Allowance) {
         if self.state == State::Cancelled && self.unacked_count() == 0 {
             return self.release();
         }
@@ -165,21 +173,26 @@ impl Consumer {
         }
     }
 
+    /// Returns the next partition in turn that has a backlog.
+    pub(crate) fn take_turn(&mut self) -> Option<DeliverySource> {
+        let count = self.subscriptions.len();
+        let mut in_turn = (0..count).map(|later| (self.next_partition + later) % count);
+        let partition = in_turn.find(|partition| self.subscriptions[*partition].backlog.count() > 0)?;
+        self.next_partition = (partition + 1) % count;
+        Some(DeliverySource { consumer: self.id, partition })
+    }
+
     /// Writes up to `count_max` messages of one partition's backlog, with `encode` for the frames of each. Returns when
     /// they time out.
-    pub(super) fn write(
+    pub(crate) fn write(
         &mut self,
         writer: &mut DeliveryWriter,
         tags: &mut Tags,
         mut count_max: u64,
         encode: impl Fn(&Outgoing<'_>, &mut BytesMut, Framing, u64, bool),
     ) -> Option<Instant> {
-        let count = self.subscriptions.len();
-        let mut in_turn = (0..count).map(|later| (self.next_partition + later) % count);
-        let partition = in_turn.find(|partition| self.subscriptions[*partition].backlog.count() > 0)?;
-        self.next_partition = (partition + 1) % count;
-        let (source, subscription) =
-            (DeliverySource { consumer: self.id, partition }, &mut self.subscriptions[partition]);
+        let source = self.take_turn()?;
+        let subscription = &mut self.subscriptions[source.partition];
         let ConsumerSettings { subscribe, as_stream, no_ack, timeout, .. } = &self.terms;
         let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
         let (mut bytes_left, first_tag, mut redelivered_count) = (TURN_BYTES, tags.next(), 0);
@@ -223,7 +236,7 @@ impl Consumer {
     }
 
     /// Asks the leaders to end the deliveries.
-    pub(super) fn cancel(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         if self.state == State::Active && self.terms.tag.is_some() {
             self.state = State::Cancelling;
             // The cancel activates the next single active consumer, which must find these messages.
@@ -233,15 +246,20 @@ impl Consumer {
     }
 
     /// Gives back the messages that the client has not been sent.
-    pub(super) fn leave_backlog(&mut self) {
+    pub(crate) fn leave_backlog(&mut self) {
         let waiting = self.subscriptions.iter_mut().filter(|subscription| subscription.backlog.count() > 0);
         waiting.for_each(AmqpSubscription::leave);
     }
 
     /// Requeues all that the client has not settled, and ends the streams.
-    pub(super) fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         let is_consuming = self.state == State::Active && self.terms.tag.is_some();
         self.state = State::Released;
         self.subscriptions.iter_mut().for_each(|subscription| subscription.release(is_consuming));
     }
+}
+
+pub(crate) fn subscribe_to(queue: &str) -> Subscribe {
+    let (queue, group) = (queue.to_owned(), DEFAULT_GROUP.to_owned());
+    Subscribe { queue, group, counts_prefetched: true, ..Subscribe::default() }
 }

@@ -13,16 +13,16 @@ use super::super::{
 };
 
 /// One channel's share of its connection's output.
-pub(super) struct DeliveryWriter {
+pub(crate) struct DeliveryWriter {
     output: Output,
     framing: Framing,
     /// Where its last delivery ends.
     last: Position,
-    pub(super) counters: Arc<Stripe>,
+    pub(crate) counters: Arc<Stripe>,
 }
 
 impl DeliveryWriter {
-    pub(super) fn new(context: &ChannelContext) -> Self {
+    pub(crate) fn new(context: &ChannelContext) -> Self {
         let framing = Framing { channel: context.number, frame_max: context.client.frame_max };
         Self {
             output: context.output.clone(),
@@ -34,12 +34,12 @@ impl DeliveryWriter {
 
     /// Whether deliveries may be written. A channel whose last ones are on the wire may, even at capacity: a busy one
     /// could otherwise take all the capacity that a slow socket frees.
-    pub(super) fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.output.has_capacity() || (self.output.is_written(self.last) && !self.output.is_sealed())
     }
 
     /// Waits until deliveries may be written. Cancel-safe.
-    pub(super) async fn ready(&self) {
+    pub(crate) async fn ready(&self) {
         if self.is_ready() {
             return;
         }
@@ -57,12 +57,12 @@ impl DeliveryWriter {
         .await;
     }
 
-    pub(super) fn method(&self, method: basic::AMQPMethod) {
+    pub(crate) fn method(&self, method: basic::AMQPMethod) {
         self.output.append(|out| encode::method(out, self.framing.channel, &AMQPClass::Basic(method)));
     }
 
     /// Writes messages, and keeps the charge that `encode` returns until they are on the wire.
-    pub(super) fn messages(&mut self, encode: impl FnOnce(&mut BytesMut, Framing) -> Option<Charge>) {
+    pub(crate) fn messages(&mut self, encode: impl FnOnce(&mut BytesMut, Framing) -> Option<Charge>) {
         let mut charge = None;
         self.last = self.output.append(|out| charge = encode(out, self.framing));
         if let Some(charge) = charge {

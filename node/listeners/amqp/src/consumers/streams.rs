@@ -29,22 +29,30 @@ use super::{
 const GETTER_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// An event returned by [`Streams::next`].
-pub(super) enum Event {
+pub(crate) enum Event {
     Response(Feed, Box<Charged<ConsumeResponse>>),
     End(DeliverySource, Option<Error>),
     Tick,
 }
 
 /// A consumer has lost a stream for good, and is released.
-pub(super) struct Failure {
-    pub(super) consumer: u64,
-    pub(super) terms: ConsumerSettings,
-    pub(super) was_active: bool,
-    pub(super) error: Error,
+pub(crate) struct Failure {
+    pub(crate) consumer: u64,
+    pub(crate) terms: ConsumerSettings,
+    pub(crate) was_active: bool,
+    pub(crate) error: Error,
+}
+
+impl Failure {
+    /// Whether this node has learned only now that the queue is partitioned or a stream, so that a retry will work.
+    pub(crate) fn is_of_other_kind(&self, context: &ChannelContext) -> bool {
+        let is_stream = context.service.amqp().is_stream(&context.request, &self.terms.subscribe.queue);
+        self.error.reason_code() == Some(Reason::Partitioned) || (is_stream && self.terms.as_stream.is_none())
+    }
 }
 
 /// The consumers of one channel, by numbers that are not used again.
-pub(super) struct Streams {
+pub(crate) struct Streams {
     context: ChannelContext,
     consumers: BTreeMap<u64, Consumer>,
     last_id: u64,
@@ -53,18 +61,18 @@ pub(super) struct Streams {
     changed: BTreeSet<u64>,
     timer: Option<Pin<Box<Sleep>>>,
     /// The prefetch of all consumers together. 0: no limit.
-    pub(super) prefetch: u16,
-    pub(super) sources: DeadLetterSources,
+    pub(crate) prefetch: u16,
+    pub(crate) sources: DeadLetterSources,
 }
 
 impl Streams {
-    pub(super) fn new(context: ChannelContext) -> Self {
+    pub(crate) fn new(context: ChannelContext) -> Self {
         let (consumers, feeds, changed, sources) = Default::default();
         Self { context, consumers, last_id: 0, feeds, changed, timer: None, prefetch: 0, sources }
     }
 
     /// Begins to open the streams of a new consumer.
-    pub(super) fn add(&mut self, mut terms: ConsumerSettings) -> u64 {
+    pub(crate) fn add(&mut self, mut terms: ConsumerSettings) -> u64 {
         if self.context.service.amqp().is_stream(&self.context.request, &terms.subscribe.queue) {
             terms.as_stream.get_or_insert_default();
         }
@@ -80,34 +88,34 @@ impl Streams {
         self.last_id
     }
 
-    pub(super) fn get(&self, id: u64) -> Option<&Consumer> {
+    pub(crate) fn get(&self, id: u64) -> Option<&Consumer> {
         self.consumers.get(&id)
     }
 
     /// Returns a consumer, which the next flush looks at.
-    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Consumer> {
+    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut Consumer> {
         let consumer = self.consumers.get_mut(&id)?;
         self.changed.insert(id);
         Some(consumer)
     }
 
     /// Returns all consumers, which the next flush looks at.
-    pub(super) fn all_mut(&mut self) -> impl Iterator<Item = &mut Consumer> {
+    pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Consumer> {
         self.changed.extend(self.consumers.keys());
         self.consumers.values_mut()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.consumers.is_empty()
     }
 
     /// Returns how many more messages the channel's prefetch lets the client have.
-    pub(super) fn allowance(&self) -> u64 {
+    pub(crate) fn allowance(&self) -> u64 {
         self.prefetch_less(Consumer::unacked_count)
     }
 
     /// Notes a settlement. The messages of a stream that has ended are not the client's any more.
-    pub(super) fn settle(&mut self, run: TagRun, how: Settle) {
+    pub(crate) fn settle(&mut self, run: TagRun, how: Settle) {
         if how != Settle::Ack
             && let Some(consumer) = self.consumers.get(&run.source.consumer)
         {
@@ -121,7 +129,7 @@ impl Streams {
     }
 
     /// Sends settlements and credit, and reads on where a backlog has shrunk. Passes the consumers that can write.
-    pub(super) fn flush(&mut self, mut can_write: impl FnMut(u64)) {
+    pub(crate) fn flush(&mut self, mut can_write: impl FnMut(u64)) {
         if self.changed.is_empty() {
             return;
         }
@@ -149,7 +157,7 @@ impl Streams {
     }
 
     /// Sends the acks that a flush has left waiting. Returns the consumers that wait for answers.
-    pub(super) fn send_settlements(&mut self) -> Vec<u64> {
+    pub(crate) fn send_settlements(&mut self) -> Vec<u64> {
         let subscriptions = self.consumers.values_mut().flat_map(|consumer| &mut consumer.subscriptions);
         subscriptions.for_each(AmqpSubscription::send_settlements);
         self.consumers.iter().filter(|(_, consumer)| !consumer.is_answered()).map(|(id, _)| *id).collect()
@@ -157,7 +165,7 @@ impl Streams {
 
     /// Resumes reading a consumer's streams that owe an answer or are ending, regardless of their backlog. The credit
     /// bounds the deliveries that arrive first.
-    pub(super) fn read_on(&mut self, id: u64) {
+    pub(crate) fn read_on(&mut self, id: u64) {
         for subscription in self.consumers.get_mut(&id).into_iter().flat_map(|found| &mut found.subscriptions)
         {
             let is_read = !subscription.is_answered() || !subscription.is_full();
@@ -166,7 +174,7 @@ impl Streams {
     }
 
     /// Waits for a response, the end of a stream, or the timer. Cancel-safe.
-    pub(super) fn next(&mut self) -> impl Future<Output = Event> {
+    pub(crate) fn next(&mut self) -> impl Future<Output = Event> {
         future::poll_fn(|cx| {
             if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
                 self.timer = None;
@@ -185,7 +193,7 @@ impl Streams {
     }
 
     /// Lets a tick come at this time, or before.
-    pub(super) fn wake_at(&mut self, at: Option<Instant>) {
+    pub(crate) fn wake_at(&mut self, at: Option<Instant>) {
         match (&mut self.timer, at) {
             (Some(timer), Some(at)) if at < timer.deadline() => timer.as_mut().reset(at),
             (None, Some(at)) => self.timer = Some(Box::pin(time::sleep_until(at))),
@@ -193,7 +201,7 @@ impl Streams {
         }
     }
 
-    pub(super) fn on_response(&mut self, feed: Feed, response: Charged<ConsumeResponse>, tags: &mut Tags) {
+    pub(crate) fn on_response(&mut self, feed: Feed, response: Charged<ConsumeResponse>, tags: &mut Tags) {
         let (source, partitions) = (feed.source, response.response.partitions as usize);
         self.adopt(source, &response.response, tags);
         let Some(consumer) = self.consumers.get_mut(&source.consumer) else { return };
@@ -217,7 +225,7 @@ impl Streams {
     }
 
     /// Notes the end of a stream, which is a failure unless its consumer was released.
-    pub(super) fn on_end(&mut self, source: DeliverySource, error: Option<Error>) -> Option<Failure> {
+    pub(crate) fn on_end(&mut self, source: DeliverySource, error: Option<Error>) -> Option<Failure> {
         let consumer = self.get_mut(source.consumer)?;
         consumer.subscriptions[source.partition].has_ended = true;
         let failure = (consumer.state != State::Released).then(|| {
@@ -236,7 +244,7 @@ impl Streams {
     }
 
     /// Renews leases, and ends the streams of `basic.get` that are no longer used.
-    pub(super) fn on_tick(&mut self, now: Instant) {
+    pub(crate) fn on_tick(&mut self, now: Instant) {
         let mut consumers = mem::take(&mut self.consumers);
         for consumer in consumers.values_mut().filter(|consumer| consumer.state != State::Released) {
             for subscription in &mut consumer.subscriptions {
@@ -256,6 +264,10 @@ impl Streams {
     /// Moves the tags of messages that come again to the stream that has their leases now. The client has them still
     /// if their first stream came too late to a new leader.
     fn adopt(&mut self, source: DeliverySource, response: &ConsumeResponse, tags: &mut Tags) {
+        // With AMQP 1.0 a delivery ends with its link, so no other link can take it over.
+        if self.get(source.consumer).is_some_and(|consumer| consumer.terms.link_credit.is_some()) {
+            return;
+        }
         let again = response.deliveries.iter().filter(|delivery| History::of(delivery).is_redelivered);
         for offsets in again.map(offsets_of) {
             let Some(own) =

@@ -1,6 +1,6 @@
 //! The delivery tags of a channel, and the messages that they stand for.
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{collections::BTreeMap, mem, ops::RangeInclusive, time::Duration};
 
 use skein_node_core::offsets::OffsetRange;
 use skein_node_service::subscription::{DeliverySource, Settle};
@@ -10,30 +10,30 @@ use tokio::time::Instant;
 const DEADLINE_SLACK: Duration = Duration::from_millis(500);
 
 /// The source of messages that went back to their queue when their stream failed. No consumer has this number.
-pub(super) const LOST: DeliverySource = DeliverySource { consumer: 0, partition: 0 };
+pub(crate) const LOST: DeliverySource = DeliverySource { consumer: 0, partition: 0 };
 
 /// When a consumer timeout ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Deadline {
-    pub(super) since: Instant,
-    pub(super) timeout: Duration,
+pub(crate) struct Deadline {
+    pub(crate) since: Instant,
+    pub(crate) timeout: Duration,
 }
 
 /// Messages with consecutive offsets and consecutive tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TagRun {
-    pub(super) source: DeliverySource,
-    pub(super) offsets: OffsetRange,
-    pub(super) deadline: Option<Deadline>,
+pub(crate) struct TagRun {
+    pub(crate) source: DeliverySource,
+    pub(crate) offsets: OffsetRange,
+    pub(crate) deadline: Option<Deadline>,
 }
 
 /// The client has named a tag that is not outstanding.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct UnknownTag;
+pub(crate) struct UnknownTag;
 
 /// The tags that a channel has given out.
 #[derive(Default)]
-pub(super) struct Tags {
+pub(crate) struct Tags {
     last: u64,
     /// By the last tag of each run, so that an ack of its first message changes it in place.
     unacked: BTreeMap<u64, TagRun>,
@@ -43,7 +43,7 @@ pub(super) struct Tags {
 
 impl Deadline {
     /// Returns a time by which all deliveries of the run have timed out; `None` if that is too far off to tell.
-    pub(super) fn at(self) -> Option<Instant> {
+    pub(crate) fn at(self) -> Option<Instant> {
         self.since.checked_add(self.timeout.saturating_add(DEADLINE_SLACK))
     }
 }
@@ -66,17 +66,17 @@ impl TagRun {
 
 impl Tags {
     /// Returns the tag of the next delivery.
-    pub(super) const fn next(&self) -> u64 {
+    pub(crate) const fn next(&self) -> u64 {
         self.last + 1
     }
 
     /// Uses up tags for deliveries that need no ack.
-    pub(super) const fn skip(&mut self, count: u64) {
+    pub(crate) const fn skip(&mut self, count: u64) {
         self.last += count;
     }
 
     /// Gives the next tags to these messages.
-    pub(super) fn push(&mut self, mut run: TagRun) {
+    pub(crate) fn push(&mut self, mut run: TagRun) {
         let count = run.offsets.count;
         if let Some(newest) = self.unacked.last_entry()
             && *newest.key() == self.last
@@ -91,7 +91,7 @@ impl Tags {
 
     /// Settles a tag, or with `multiple` all up to it; all that there are if it is 0. Passes the messages to `apply`,
     /// unless they wait for a commit.
-    pub(super) fn settle(
+    pub(crate) fn settle(
         &mut self,
         tag: u64,
         multiple: bool,
@@ -131,40 +131,65 @@ impl Tags {
         Ok(())
     }
 
+    /// Takes the unacked messages whose tags are in a range, and passes them to `apply`.
+    pub(crate) fn take_range(&mut self, tags: RangeInclusive<u64>, mut apply: impl FnMut(TagRun)) {
+        let (first, last) = tags.into_inner();
+        while let Some((&end, run)) = self.unacked.range_mut(first..).next()
+            && let start = end + 1 - run.offsets.count
+            && start.max(first) <= last
+        {
+            let (head, after) = run.split(last.min(end) + 1 - start);
+            let (before, inside) = head.split(first.saturating_sub(start));
+            *run = after;
+            if after.offsets.is_empty() {
+                self.unacked.remove(&end);
+            }
+            if !before.offsets.is_empty() {
+                self.unacked.insert(first - 1, before);
+            }
+            apply(inside);
+        }
+    }
+
+    /// Drops the tags of a consumer.
+    pub(crate) fn forget(&mut self, consumer: u64) {
+        self.unacked.retain(|_, run| run.source.consumer != consumer);
+    }
+
     /// Takes all unacked runs, even during a transaction. The transaction's settlements remain until its commit.
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = TagRun> + use<> {
+    pub(crate) fn take_all(&mut self) -> impl Iterator<Item = TagRun> + use<> {
         mem::take(&mut self.unacked).into_values()
     }
 
-    pub(super) fn select_tx(&mut self) {
+    pub(crate) fn select_tx(&mut self) {
         self.uncommitted.get_or_insert_default();
     }
 
     /// Returns the messages that the transaction acks.
-    pub(super) fn uncommitted_acks(&self) -> impl Iterator<Item = TagRun> {
+    pub(crate) fn uncommitted_acks(&self) -> impl Iterator<Item = TagRun> {
         self.uncommitted.iter().flatten().filter(|(.., how)| *how == Settle::Ack).map(|(_, run, _)| *run)
     }
 
     /// Gives a consumer's messages the source [`LOST`].
-    pub(super) fn mark_lost(&mut self, consumer: u64) {
+    pub(crate) fn mark_lost(&mut self, consumer: u64) {
         let runs =
             self.unacked.values_mut().chain(self.uncommitted.iter_mut().flatten().map(|(_, run, _)| run));
         runs.filter(|run| run.source.consumer == consumer).for_each(|run| run.source = LOST);
     }
 
     /// Takes the transaction's settlements.
-    pub(super) fn commit(&mut self) -> Vec<(u64, TagRun, Settle)> {
+    pub(crate) fn commit(&mut self) -> Vec<(u64, TagRun, Settle)> {
         self.uncommitted.as_mut().map(mem::take).unwrap_or_default()
     }
 
     /// Discards the transaction's settlements, so that their messages are unacked again.
-    pub(super) fn rollback(&mut self) {
+    pub(crate) fn rollback(&mut self) {
         let undone = self.commit();
         self.unacked.extend(undone.into_iter().map(|(last, run, _)| (last, run)));
     }
 
     /// Lets the tags of these messages settle them on another stream, which has been delivered them again.
-    pub(super) fn repoint(&mut self, from: DeliverySource, offsets: OffsetRange, to: DeliverySource) {
+    pub(crate) fn repoint(&mut self, from: DeliverySource, offsets: OffsetRange, to: DeliverySource) {
         let parts = |last: u64, run: TagRun| {
             let moved = run.offsets.intersect(offsets);
             if run.source != from || moved.is_empty() {
@@ -189,7 +214,7 @@ impl Tags {
     }
 
     /// Returns the consumer timeout that ends first, and when. Looks at every run.
-    pub(super) fn first_deadline(&self) -> Option<(Instant, Duration)> {
+    pub(crate) fn first_deadline(&self) -> Option<(Instant, Duration)> {
         let runs = self.unacked.values().chain(self.uncommitted.iter().flatten().map(|(_, run, _)| run));
         runs.filter_map(|run| run.deadline)
             .filter_map(|deadline| Some((deadline.at()?, deadline.timeout)))

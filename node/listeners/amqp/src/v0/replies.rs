@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_amqp::{Code, Exception};
 use skein_node_service::ReplyMailbox;
 
-use super::context::ChannelContext;
+use crate::context::ChannelContext;
 
 /// Receives the direct replies to the requests that a channel publishes.
 pub(super) struct DirectReplies {

@@ -12,17 +12,8 @@ use skein_amqp::{
 };
 use skein_node_service::{listener::GaugeGuard, meter::Meter};
 
-use super::{
-    channel::Channel,
-    content::{Content, ContentMemory},
-    context::ChannelContext,
-    counters::{Count, Opened},
-    inbox::Inbox,
-    shared::Shared,
-};
-
-/// The most channels of a node. An idle one costs a few KiB.
-const NODE_CHANNELS_MAX: i64 = 1 << 18;
+use super::{channel::Channel, content::Content, request::Request};
+use crate::{context::ChannelContext, counters::Opened, inbox::Inbox, memory::ContentMemory, shared::Shared};
 
 /// No more is read while the channels have so many bytes of requests to serve: a few large reads.
 const BACKLOG_BYTES_MAX: usize = 512 << 10;
@@ -41,7 +32,7 @@ pub(super) struct Channels {
 
 struct Slot {
     state: State,
-    inbox: Inbox,
+    inbox: Inbox<Request>,
     content: Content,
     _counted: (GaugeGuard, Opened),
 }
@@ -174,14 +165,7 @@ impl Channels {
                 format!("number of channels opened ({count}) has reached the negotiated channel_max ({max})");
             return Err(Exception::new(Code::NotAllowed, explanation));
         }
-        if shared.channels.get() >= NODE_CHANNELS_MAX {
-            let explanation = format!(
-                "number of channels opened on this node has reached the maximum allowed limit of {NODE_CHANNELS_MAX}"
-            );
-            return Err(Exception::new(Code::NotAllowed, explanation));
-        }
-        let opened = self.context.counters.open(Count::ChannelsOpened, Count::ChannelsClosed);
-        let (inbox, _counted) = (Inbox::new(&self.backlog), (GaugeGuard::new(&shared.channels), opened));
+        let (inbox, _counted) = (Inbox::new(&self.backlog), shared.open_channel(&self.context.counters)?);
         let served = Channel::boxed(self.context.for_channel(number)).run(inbox.clone());
         self.running.push(served.map(move |outcome| (number, outcome)).boxed());
         self.slots

@@ -13,13 +13,12 @@ use skein_node_service::subscription::Settle;
 use skein_proto::schema::node::Reason;
 use tokio::task::consume_budget;
 
-use super::{
-    consumers::Consumers,
+use super::{consumers::Consumers, publishes::Publishes, request::Request};
+use crate::{
     context::ChannelContext,
     declarations::{Answer, Declarations, unimplemented_method},
     exceptions::failed_commit,
-    inbox::{Burst, Inbox, Request},
-    publishes::Publishes,
+    inbox::{Burst, Inbox},
 };
 
 /// A commit whose acks are refused is repeated after a check of its leases. The end of a stream can lag one check.
@@ -47,14 +46,14 @@ impl Channel {
 
     /// Serves the inbox until it is finished, or a request fails. When this returns, the channel's publishes are
     /// stored, and its unacked messages are back in their queues.
-    pub(super) async fn run(mut self: Box<Self>, inbox: Inbox) -> Result<(), Exception> {
+    pub(super) async fn run(mut self: Box<Self>, inbox: Inbox<Request>) -> Result<(), Exception> {
         let served = self.serve(&inbox).await;
         inbox.finish();
         drop(inbox.take());
         Box::pin(self.close(served)).await
     }
 
-    async fn serve(&mut self, inbox: &Inbox) -> Result<(), Exception> {
+    async fn serve(&mut self, inbox: &Inbox<Request>) -> Result<(), Exception> {
         loop {
             let Burst { requests, is_last, charge } = inbox.take();
             if !requests.is_empty() {

@@ -7,10 +7,10 @@ use skein_amqp::{Code, Exception, Framing, Prepared, Published, encode};
 use skein_node_service::{DeadLetterSources, Error, ErrorKind, PublishOutcomes, Publisher};
 use skein_proto::{names::DIRECT_REPLY_TO, schema::node::Reason};
 
-use super::{
+use crate::{
     context::ChannelContext,
     counters::{Count, Opened},
-    exceptions::{Subject, failed_commit, refusal},
+    exceptions::{Subject, check_user_id, failed_commit, refusal, refused_publish},
 };
 
 /// The ids of `basic.publish`.
@@ -209,7 +209,7 @@ impl Publishes {
     async fn route(&mut self, message: &Published) -> Result<bool, Exception> {
         let (context, exchange) = (&self.context, message.exchange_name());
         let publisher = publisher(&mut self.publisher, context);
-        let refused = |error: Error| refused(&error, context, exchange);
+        let refused = |error: Error| refused_publish(&error, context, exchange);
         let is_delayed = publisher.select_topic(exchange).await.map_err(refused)?;
         let extra_keys = append(message.prepare(is_delayed)?, context, publisher.buffer())?;
         publisher.publish(&message.routing_key, &extra_keys, message.mandatory).await.map_err(refused)
@@ -319,22 +319,9 @@ fn append<'a>(
         prepared
             .set_reply_to(address.ok_or_else(|| precondition_failed("fast reply consumer does not exist"))?);
     }
-    let user = &context.client.user;
-    if let Some(claimed) = prepared.properties().user_id.filter(|claimed| *claimed != user.as_bytes()) {
-        let claimed = String::from_utf8_lossy(claimed);
-        let why = format!("user_id property set to '{claimed}' but authenticated user was '{user}'");
-        return Err(precondition_failed(&why));
-    }
+    check_user_id(prepared.properties().user_id, context)?;
     prepared.encode_entry(buffer);
     Ok(extra_keys)
-}
-
-fn refused(error: &Error, context: &ChannelContext, exchange: &str) -> Exception {
-    if error.reason_code() == Some(Reason::Reserved) {
-        let why = format!("cannot publish to internal exchange '{exchange}' in vhost '{}'", context.vhost());
-        return Exception::new(Code::AccessRefused, why);
-    }
-    refusal(error, context, Subject::Exchange(if exchange.is_empty() { "amq.default" } else { exchange }))
 }
 
 fn precondition_failed(why: &str) -> Exception {
