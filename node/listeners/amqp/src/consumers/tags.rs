@@ -330,4 +330,24 @@ mod tests {
         ack(&mut tags, 1, false).unwrap();
         assert_eq!(tags.first_deadline(), Some((later + timeout + DEADLINE_SLACK, timeout)));
     }
+
+    #[test]
+    fn a_range_takes_what_a_map_of_single_tags_would() {
+        let random = Random::seeded(7);
+        let below = |bound: u64| random.u64() % bound;
+        let singles = |run: TagRun| (0..run.offsets.count).map(move |n| run.split(n).1.split(1).0);
+        let (mut tags, mut model) = (Tags::default(), BTreeMap::new());
+        for _ in 0..2_000 {
+            tags.skip(below(5) / 4);
+            let (count, consumer, next) = (1 + below(8), below(2), tags.next());
+            model.extend((next..next + count).map(|tag| (tag, run(consumer, 100 + tag, 1))));
+            tags.push(run(consumer, 100 + next, count));
+            // Half of the ranges are empty, and some reach beyond the last tag.
+            let [first, last] = [(); 2].map(|()| (tags.next() + 3).saturating_sub(below(24)));
+            let mut taken = Vec::new();
+            tags.take_range(first..=last, |run| taken.extend(singles(run)));
+            assert_eq!(taken, (first..=last).filter_map(|tag| model.remove(&tag)).collect::<Vec<_>>());
+        }
+        assert!(tags.take_all().flat_map(singles).eq(model.into_values()));
+    }
 }
