@@ -1,4 +1,5 @@
 //! Tests of values, addresses and frames, beside the library's codec.
+#![cfg(test)]
 
 use bytes::{Bytes, BytesMut};
 use fe2o3_amqp_types::{
@@ -10,8 +11,7 @@ use fe2o3_amqp_types::{
 use proptest::{collection::vec, option, prelude::*, sample::Index};
 use serde_amqp::Value as Owned;
 use skein_amqp::Code;
-
-use crate::{
+use skein_amqp1::{
     Condition, Error,
     address::{self, Address},
     frame::{self, Body, Disposition, Outcome, Transfer},
