@@ -188,6 +188,7 @@ impl From<skein_proto::broker::Message> for Message {
     }
 }
 
+#[doc(hidden)]
 impl From<broker::Message> for Message {
     fn from(wire: broker::Message) -> Self {
         let duration = |ms: u64| (ms != 0).then(|| Duration::from_millis(ms));

@@ -35,6 +35,8 @@ macro_rules! calls {
 }
 
 calls! {
+    /// Lists the busiest connections with their rates and queues. Needs the role monitor or admin.
+    ConnectionsClient.list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse, Reads;
     /// Closes a client's connection to any node. Needs the role admin.
     ConnectionsClient.close_connection(CloseConnectionRequest) -> CloseConnectionResponse, IfNotDone;
     /// Lists a group's oldest unacked messages.
@@ -51,6 +53,8 @@ calls! {
     OpenTransactionsClient.abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
     /// Aborts a transaction where it blocks queues, while its deciding shard has no quorum. Needs the role admin.
     OpenTransactionsClient.force_abort_transaction(ForceAbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
+    /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
+    SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse, Reads;
     /// Returns the last hour's rates and depths of the namespace, a queue or a group.
     HistoryClient.get_history(GetHistoryRequest) -> GetHistoryResponse, Reads;
     /// Lists the last hour's events of nodes, links and leaders.
@@ -70,31 +74,6 @@ calls! {
 }
 
 impl Client {
-    /// Lists the busiest connections with their rates and queues. Needs the role monitor or admin.
-    ///
-    /// # Errors
-    /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
-    pub async fn list_connection_traffic(
-        &self,
-        request: &broker::ListConnectionTrafficRequest,
-    ) -> Result<skein_proto::broker::ListConnectionTrafficResponse, Error> {
-        self.connection_traffic(request).await.map(Into::into)
-    }
-
-    /// Like [`list_connection_traffic`](Self::list_connection_traffic), with the protocols added since its release.
-    #[doc(hidden)]
-    pub async fn connection_traffic(
-        &self,
-        request: &broker::ListConnectionTrafficRequest,
-    ) -> Result<broker::ListConnectionTrafficResponse, Error> {
-        let answer = self.call(Repeat::Reads, None, |channel| async move {
-            let mut stub =
-                ConnectionsClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
-            stub.list_connection_traffic(request.clone()).await
-        });
-        answer.await.map_err(explain_unimplemented)
-    }
-
     /// Lists one page of queues with their unread messages and their groups of all protocols.
     ///
     /// # Errors
@@ -116,30 +95,6 @@ impl Client {
             let mut stub =
                 BacklogsClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
             stub.list_backlogs(request.clone()).await
-        });
-        answer.await.map_err(explain_unimplemented)
-    }
-
-    /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
-    ///
-    /// # Errors
-    /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
-    pub async fn search_messages(
-        &self,
-        request: &broker::SearchMessagesRequest,
-    ) -> Result<skein_proto::broker::SearchMessagesResponse, Error> {
-        self.search(request).await.map(Into::into)
-    }
-
-    /// Like [`search_messages`](Self::search_messages), with the fields that were added since its release.
-    #[doc(hidden)]
-    pub async fn search(
-        &self,
-        request: &broker::SearchMessagesRequest,
-    ) -> Result<broker::SearchMessagesResponse, Error> {
-        let answer = self.call(Repeat::Reads, None, |channel| async move {
-            let mut stub = SearchClient::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
-            stub.search_messages(request.clone()).await
         });
         answer.await.map_err(explain_unimplemented)
     }

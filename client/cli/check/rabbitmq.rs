@@ -175,7 +175,7 @@ fn check_connections(found: &mut Findings, connections: &[Connection]) {
     let mut users_by_protocol = BTreeMap::<_, BTreeSet<_>>::new();
     for Connection { protocol, user, channels } in connections {
         // Direct connections are those of RabbitMQ's own plugins. A new connection has no protocol yet.
-        if !(protocol.is_empty() || protocol.starts_with("AMQP 0-") || protocol.starts_with("Direct")) {
+        if !(protocol.is_empty() || protocol.starts_with("AMQP ") || protocol.starts_with("Direct")) {
             users_by_protocol.entry(protocol).or_default().insert(user.as_str());
         }
         if *channels > CHANNELS_DEFAULT {

@@ -122,6 +122,7 @@ impl Provenance {
     }
 }
 
+#[doc(hidden)]
 impl From<broker::Message> for Provenance {
     fn from(wire: broker::Message) -> Self {
         Self::split(wire).1

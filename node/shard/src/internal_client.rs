@@ -66,6 +66,7 @@ pub struct DeadLetterBatch {
 }
 
 /// Dead letters that take a route together.
+#[doc(hidden)]
 pub type RoutedBatch = RoutedLetters<Message>;
 
 /// Dead letters that take a route together, by default as the released type of message.

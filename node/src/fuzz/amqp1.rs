@@ -24,7 +24,7 @@ pub(super) fn frames(bytes: &[u8]) -> bool {
             None => return is_valid && buffer.is_empty(),
             Some(Body::Attach(attach)) => {
                 // The answer repeats the client's source and target.
-                frame::encode(&mut BytesMut::new(), 0, &attach);
+                frame::encode_attach(&mut BytesMut::new(), 0, &attach);
                 for (_, entry) in attach.source.and_then(|source| source.filter).into_iter().flatten() {
                     is_valid &= filter(&entry).map(|filter| filters.push(filter)).is_some();
                 }
@@ -37,7 +37,7 @@ pub(super) fn frames(bytes: &[u8]) -> bool {
 }
 
 fn filter(entry: &serde_amqp::Value) -> Option<Filter> {
-    let encoded = serde_amqp::to_vec(entry).ok()?;
+    let serde_amqp::Value::Binary(encoded) = entry else { return None };
     let (descriptor, value) = Value::take(&mut &encoded[..])?.described()?;
     Filter::parse(descriptor, value).ok()?
 }

@@ -17,6 +17,8 @@ mod stored;
 mod table;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod value_body;
 
 pub use amq_protocol::{protocol, protocol::AMQPClass, types};
 

@@ -14,6 +14,7 @@ use crate::{
     published::TOMBSTONE,
     stored::{Stored, field},
     table::{put_entry, put_number, put_short},
+    value_body,
 };
 
 const DELIVERY_COUNT: &[u8] = b"x-delivery-count";
@@ -132,7 +133,7 @@ impl<'a> Outgoing<'a> {
             put_short(out, consumer_tag.as_bytes());
             self.put_arguments(out, delivery_tag, redelivered);
         });
-        content(out, framing, &self.properties(framing), self.body());
+        content(out, framing, &self.properties(framing), &self.delivered_body());
     }
 
     /// Writes `basic.get-ok` with its content. `message_count` is the number of messages that remain.
@@ -148,7 +149,7 @@ impl<'a> Outgoing<'a> {
             self.put_arguments(out, delivery_tag, redelivered);
             out.put_u32(message_count);
         });
-        content(out, framing, &self.properties(framing), self.body());
+        content(out, framing, &self.properties(framing), &self.delivered_body());
     }
 
     /// Returns the property flags and the property list. A native message loses the headers that do not fit the frame.
@@ -239,6 +240,12 @@ impl<'a> Outgoing<'a> {
             ..Properties::default()
         };
         properties.to_vec()
+    }
+
+    fn delivered_body(&self) -> Cow<'a, [u8]> {
+        let body = self.body();
+        let head = self.amqp1_sections().and_then(|sections| value_body::head_of(sections, body.len()));
+        head.map_or(Cow::Borrowed(body), |head| [head, body].concat().into())
     }
 
     fn put_arguments(&self, out: &mut BytesMut, delivery_tag: u64, redelivered: bool) {

@@ -27,6 +27,7 @@ impl Address {
     /// If the address has another form.
     pub fn parse(address: &str) -> Result<Self, Error> {
         let decode = |part| percent_decode_str(part).decode_utf8().ok().map(String::from);
+        let unslash = |part: &str| (!part.is_empty()).then(|| part.replace("%2F", "/"));
         let mut parts = address.split('/');
         let (exchange, key) = match std::array::from_fn(|_| parts.next()) {
             [Some(""), Some("queues"), Some(queue), None, _] if !queue.is_empty() => {
@@ -35,6 +36,11 @@ impl Address {
             [Some(""), Some("exchanges"), Some(name), key, None] if !["", "amq.default"].contains(&name) => {
                 (decode(name), decode(key.unwrap_or_default()))
             }
+            // Of RabbitMQ's deprecated forms, those that name their destination. They declare no queue here.
+            [Some(""), Some("queue"), Some(queue), None, _]
+            | [Some(""), Some("amq"), Some("queue"), Some(queue), None] => (decode(""), unslash(queue)),
+            [Some(""), Some("exchange"), Some(name), Some(key), None] => (unslash(name), unslash(key)),
+            [Some(""), Some("topic"), Some(key), None, _] => (decode("amq.topic"), unslash(key)),
             [Some(""), ..] => (None, None),
             _ => (decode(""), Some(address.to_owned())),
         };

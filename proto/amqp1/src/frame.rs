@@ -1,6 +1,7 @@
 //! Reads and writes frames, for servers and clients alike.
 
 mod disposition;
+mod performatives;
 mod transfer;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -8,14 +9,14 @@ use fe2o3_amqp_types::{
     performatives::{Attach, Begin, Close, Detach, End, Flow, Open},
     sasl::{SaslInit, SaslMechanisms, SaslOutcome},
 };
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use skein_amqp::{Code, Exception};
 
 pub use self::{
     disposition::{Disposition, Outcome},
     transfer::Transfer,
 };
-use crate::value::Value;
+use crate::{put, value::Value};
 
 /// The smallest frame limit that a peer may ask for.
 pub const FRAME_BYTES_MIN: u32 = 512;
@@ -31,9 +32,10 @@ const AMQP: u8 = 0;
 const SASL: u8 = 1;
 
 /// The symbolic descriptors, without `amqp:` and `:list`, by the numeric descriptor of the first in each row.
-const NAMES: [(u64, &[&str]); 3] = [
+const NAMES: [(u64, &[&str]); 4] = [
     (0x10, &["open", "begin", "attach", "flow", "transfer", "disposition", "detach", "end", "close"]),
-    (0x23, &["received", "accepted", "rejected", "released", "modified"]),
+    (0x23, &["received", "accepted", "rejected", "released", "modified", "source", "target"]),
+    (0x30, &["coordinator"]),
     (0x40, &["sasl-mechanisms", "sasl-init", "sasl-challenge", "sasl-response", "sasl-outcome"]),
 ];
 
@@ -56,6 +58,7 @@ pub enum Body {
     SaslOutcome(Box<SaslOutcome>),
     Open(Box<Open>),
     Begin(Box<Begin>),
+    /// Each filter of its source is a binary with the encoded value.
     Attach(Box<Attach>),
     Flow(Box<Flow>),
     /// With its part of a message.
@@ -93,8 +96,7 @@ fn decode_body(kind: u8, mut frame: BytesMut, start: usize) -> Result<Body, Exce
     let mut rest = &frame[start..];
     let value = Value::take(&mut rest).ok_or_else(malformed)?;
     let end = frame.len() - rest.len();
-    let encoded = &frame[start..end];
-    if encoded.len() > PERFORMATIVE_BYTES_MAX
+    if end - start > PERFORMATIVE_BYTES_MAX
         || value.count_values().ok_or_else(malformed)? > PERFORMATIVE_VALUES_MAX
     {
         return Err(undecodable(format_args!(
@@ -102,31 +104,46 @@ fn decode_body(kind: u8, mut frame: BytesMut, start: usize) -> Result<Body, Exce
         )));
     }
     let (descriptor, fields) = composite(value).ok_or_else(malformed)?;
-    Ok(match (kind, descriptor) {
-        (AMQP, 0x10) => Body::Open(deserialize(encoded)?),
-        (AMQP, 0x11) => Body::Begin(deserialize(encoded)?),
-        (AMQP, 0x12) => Body::Attach(deserialize(encoded)?),
-        (AMQP, 0x13) => Body::Flow(deserialize(encoded)?),
-        (AMQP, 0x14) => {
-            let transfer = Transfer::decode(fields).ok_or_else(malformed)?;
-            frame.advance(end);
-            Body::Transfer(transfer, frame.freeze())
-        }
-        (AMQP, 0x15) => Body::Disposition(Disposition::decode(fields).ok_or_else(malformed)?),
-        (AMQP, 0x16) => Body::Detach(deserialize(encoded)?),
-        (AMQP, 0x17) => Body::End(deserialize(encoded)?),
-        (AMQP, 0x18) => Body::Close(deserialize(encoded)?),
-        (SASL, 0x40) => Body::SaslMechanisms(deserialize(encoded)?),
-        // The decoder's error could quote a password.
-        (SASL, 0x41) => Body::SaslInit(deserialize(encoded).map_err(|_| malformed())?),
-        (SASL, 0x44) => Body::SaslOutcome(deserialize(encoded)?),
-        _ => return Err(undecodable(format_args!("type {kind} has no descriptor {descriptor:#x}"))),
+    if (kind, descriptor) == (AMQP, 0x14) {
+        let transfer = Transfer::decode(fields).ok_or_else(malformed)?;
+        frame.advance(end);
+        return Ok(Body::Transfer(transfer, frame.freeze()));
+    }
+    let invalid =
+        || undecodable(format_args!("performative {descriptor:#x} is unknown, or has an invalid field"));
+    decode_other(kind, descriptor, fields).ok_or_else(invalid)
+}
+
+fn decode_other(kind: u8, descriptor: u64, fields: Value<'_>) -> Option<Body> {
+    let [first] = fields.fields()?;
+    Some(match (kind, descriptor) {
+        (AMQP, 0x10) => Body::Open(performatives::open(fields)?.into()),
+        (AMQP, 0x11) => Body::Begin(performatives::begin(fields)?.into()),
+        (AMQP, 0x12) => Body::Attach(performatives::attach(fields)?.into()),
+        (AMQP, 0x13) => Body::Flow(performatives::flow(fields)?.into()),
+        (AMQP, 0x15) => Body::Disposition(Disposition::decode(fields)?),
+        (AMQP, 0x16) => Body::Detach(performatives::detach(fields)?.into()),
+        (AMQP, 0x17) => Body::End(End { error: performatives::error(first) }.into()),
+        (AMQP, 0x18) => Body::Close(Close { error: performatives::error(first) }.into()),
+        (SASL, 0x40) => Body::SaslMechanisms(
+            SaslMechanisms { sasl_server_mechanisms: performatives::symbols(first)? }.into(),
+        ),
+        (SASL, 0x41) => Body::SaslInit(performatives::sasl_init(fields)?.into()),
+        (SASL, 0x44) => Body::SaslOutcome(performatives::sasl_outcome(fields)?.into()),
+        _ => return None,
     })
 }
 
 /// Writes a frame with one of the performatives of [`crate::types`].
 pub fn encode(out: &mut BytesMut, channel: u16, performative: &impl Serialize) {
     framed(out, AMQP, channel, |out| serialize(out, performative));
+}
+
+/// Writes an `attach` whose filters are still encoded, as [`decode`] leaves them.
+pub fn encode_attach(out: &mut BytesMut, channel: u16, attach: &Attach) {
+    let mut wrapped = BytesMut::new();
+    serialize(&mut wrapped, attach);
+    framed(out, AMQP, channel, |out| put_unwrapped(out, Value::take(&mut &wrapped[..]).unwrap_or_default()));
 }
 
 /// Writes a frame of the login.
@@ -151,8 +168,30 @@ fn serialize(out: &mut BytesMut, value: &impl Serialize) {
     out.put_slice(&serde_amqp::to_vec(value).expect("only a value of 4 GiB cannot be encoded"));
 }
 
-fn deserialize<T: DeserializeOwned>(encoded: &[u8]) -> Result<Box<T>, Exception> {
-    serde_amqp::from_slice(encoded).map(Box::new).map_err(undecodable)
+/// Copies a value, and replaces each binary within a map by its content.
+fn put_unwrapped(out: &mut BytesMut, value: Value<'_>) {
+    if let Some(entries) = value.map() {
+        put::map(out, |out| {
+            entries.fold(0, |count, (key, value)| {
+                put::value(out, key);
+                match value.binary() {
+                    Some(encoded) => out.put_slice(encoded),
+                    None => put::value(out, value),
+                }
+                count + 1
+            })
+        });
+    } else if let Some((descriptor, fields)) = composite(value) {
+        put::descriptor(out, descriptor as u8);
+        put::list(out, |out| {
+            fields.list().unwrap_or_default().fold(0, |count, field| {
+                put_unwrapped(out, field);
+                count + 1
+            })
+        });
+    } else {
+        put::value(out, value);
+    }
 }
 
 fn undecodable(why: impl std::fmt::Display) -> Exception {

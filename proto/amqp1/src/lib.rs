@@ -1,7 +1,7 @@
 //! AMQP 1.0 frames, and how its messages map to Skein's.
 //!
 //! All input is first checked by [`value`], which allocates nothing. Messages, and the frames that each of them takes,
-//! are read and written with that alone. The other frames are those of `fe2o3-amqp-types`.
+//! are read and written with that alone. The other frames have the types and the encoder of `fe2o3-amqp-types`.
 
 pub mod address;
 mod error;

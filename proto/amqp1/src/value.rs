@@ -4,7 +4,7 @@
 const DEPTH_MAX: usize = 32;
 
 /// The most values within one, beyond its number of bytes. The elements of an array may take no bytes at all.
-const EMPTY_VALUES_MAX: usize = 1_024;
+pub(crate) const EMPTY_VALUES_MAX: usize = 1_024;
 
 /// An encoded value whose extent is known. Only [`Self::count_values`] checks the values inside it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

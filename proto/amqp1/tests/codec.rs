@@ -178,11 +178,14 @@ fn addresses_have_rabbitmqs_forms_or_are_the_bare_name_of_a_queue() {
         ("/exchanges/e/", "e", ""),
         ("/exchanges/e%20f/k.%23", "e f", "k.#"),
         ("a/b%20", "", "a/b%20"),
+        ("/amq/queue/a%2Fb", "", "a/b"),
+        ("/queue/a", "", "a"),
+        ("/exchange/e/k", "e", "k"),
+        ("/topic/k", "amq.topic", "k"),
     ] {
         assert_eq!(Address::parse(text), Ok(Address { exchange: exchange.into(), key: key.into() }));
     }
-    let bad =
-        "/ /queues/ /queues/a/b /queues/%ff /queue/a /exchanges//k /exchanges/amq.default /exchanges/e/k/l";
+    let bad = "/ /queues/ /queues/a/b /queues/%ff /queue/ /exchange/e /exchanges//k /exchanges/amq.default /exchanges/e/k/l";
     for text in bad.split(' ').chain(["", &"n".repeat(256)]) {
         assert_eq!(
             Address::parse(text).map_err(|error| error.condition),
@@ -246,7 +249,7 @@ fn performatives_are_limited_in_bytes_and_values_and_may_be_named() {
 /// A decoder that takes the constructor for the next value reads bytes in a way that was not checked.
 #[test]
 fn an_empty_array_ends_after_its_constructor() {
-    let open = decode(&performative(0x10, 9, b"\xa1\x01c\x40\x40\x40\x40\x40\x40\xe0\x02\x00\xa3\xa3\x01x"));
+    let open = decode(&performative(0x10, 9, b"\xa1\x01c\x40\x40\x40\x40\x40\xe0\x02\x00\xa3\xa3\x01x\x40"));
     let Ok(Body::Open(open)) = open else { panic!("{open:?}") };
-    assert_eq!(open.desired_capabilities.unwrap()[0].as_str(), "x");
+    assert_eq!(open.offered_capabilities.unwrap()[0].as_str(), "x");
 }

@@ -57,7 +57,7 @@ async fn links_are_refused(cluster: &Cluster) -> Result<()> {
     for (link, condition) in [
         (sender(OTHER, "/queues/missing"), "not-found"),
         (receiver(OTHER, "/queues/missing"), "not-found"),
-        (sender(OTHER, "/topic/q"), "invalid-field"),
+        (sender(OTHER, "/topics/q"), "invalid-field"),
         (receiver(OTHER, "/exchanges/amq.direct"), "invalid-field"),
         (Attach { target, ..sender(OTHER, "") }, "not-implemented"),
         (Attach { unsettled, ..receiver(OTHER, "q") }, "not-implemented"),

@@ -378,7 +378,8 @@ impl AmqpService {
     }
 
     /// Whether a shard's leader, or half of the reachable nodes, is below the disk watermark.
-    fn is_short_of_disk(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_short_of_disk(&self) -> bool {
         let mut low = self.handles.sightings.current().low_on_disk.clone();
         low.extend(self.handles.disk.current().is_low.then_some(self.handles.node));
         if low.is_empty() {

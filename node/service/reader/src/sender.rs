@@ -175,7 +175,10 @@ impl DeliverySender {
             let backlog = turns + self.items.len() / ITEMS_PER_TURN + self.items_bytes / STREAMED_BYTES;
             // The client is not to blame for the archive.
             let backlog = if awaits_cold { 0 } else { backlog };
-            let takes_items = self.answers.is_client_there() && backlog <= BEHIND_RESPONSES;
+            // Later deliveries would put off the answer to a drain for as long as the consumer acks.
+            let ends_drain =
+                !awaits_cold && matches!(self.ordered_request, Some(OrderedRequest::Drain(Some(_))));
+            let takes_items = !ends_drain && self.answers.is_client_there() && backlog <= BEHIND_RESPONSES;
             if backlog + answer_count > BEHIND_RESPONSES {
                 stalled_at.get_or_insert_with(|| Instant::now() + self.stalled_after);
             }
@@ -283,7 +286,9 @@ impl DeliverySender {
             Some(ready) => ready,
             None => self.reader.drain().await?,
         };
-        self.take_waiting();
+        if ready.is_none() {
+            self.take_waiting();
+        }
         self.deliver(response, responder).await?;
         // Messages that the group does not want have taken credit, which is free again now.
         let is_handed_all = !self.reader.ack_unmatched().await;

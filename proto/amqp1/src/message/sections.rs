@@ -1,6 +1,9 @@
 //! Finds and checks the sections of an encoded message.
 
-use crate::{Condition, Error, value::Value};
+use crate::{
+    Condition, Error,
+    value::{EMPTY_VALUES_MAX, Value},
+};
 
 pub(super) const HEADER: u8 = 0x70;
 const DELIVERY_ANNOTATIONS: u8 = 0x71;
@@ -55,12 +58,16 @@ impl<'a> Sections<'a> {
     pub fn parse(payload: &'a [u8]) -> Result<Self, Error> {
         let (mut sections, mut rest, mut previous) = (Self::default(), payload, 0);
         let (mut metadata_start, mut body_start, mut body_end) = (0, 0, 0);
+        // One budget for all sections, since some may repeat.
+        let mut values_left = payload.len() + EMPTY_VALUES_MAX;
         while !rest.is_empty() {
             let code = take_descriptor(&mut rest).ok_or_else(|| malformed("a section", "is unknown"))?;
             let name = NAMES[usize::from(code - HEADER)];
-            let value = Value::take(&mut rest)
-                .filter(|value| value.count_values().is_some() && has_its_type(code, *value))
-                .ok_or_else(|| malformed(name, "is malformed or nested too deeply"))?;
+            let invalid = || malformed(name, "is malformed or nested too deeply");
+            let value =
+                Value::take(&mut rest).filter(|value| has_its_type(code, *value)).ok_or_else(invalid)?;
+            values_left =
+                value.count_values().and_then(|count| values_left.checked_sub(count)).ok_or_else(invalid)?;
             if !may_follow(previous, code) {
                 return Err(malformed(name, "is out of order"));
             }

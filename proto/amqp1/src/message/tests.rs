@@ -96,8 +96,14 @@ fn all_simple_types() -> BytesMut {
 fn every_kind_of_body_comes_back_as_sent_and_is_stored_once() {
     let several = [BODY, b"\0\xa3\x10amqp:data:binary\xb0\0\0\0\x01!\0\x53\x75\xa0\0", FOOTER].concat();
     let (value, sequences) = ([VALUE_BODY, FOOTER].concat(), b"\0\x53\x76\x45\0\x53\x76\xc0\x02\x01\x41");
-    let bodies: [(&[u8], &[u8]); 4] =
-        [(BODY, b"body"), (&several, b"body!"), (&value, &value), (sequences, sequences)];
+    let bodies: [(&[u8], &[u8]); 6] = [
+        (BODY, b"body"),
+        (b"\0\x53\x77\xa1\x02hi", b"hi"),
+        (b"\0\x53\x77\xb0\0\0\0\0", b""),
+        (&several, b"body!"),
+        (&value, &value),
+        (sequences, sequences),
+    ];
     for (sent, body) in bodies {
         for properties in [&[][..], &list(PROPERTIES, &[of(0x53, &[1]), NULL, string("to")])] {
             let message = publish(&[&map(0x71, &[("x-hop", NULL)]), properties, sent]).unwrap();
@@ -106,6 +112,12 @@ fn every_kind_of_body_comes_back_as_sent_and_is_stored_once() {
             assert_eq!(bare(&encode(&message)), [properties, sent].concat());
         }
     }
+}
+
+#[test]
+fn repeated_sections_share_the_limit_on_values() {
+    let nulls = b"\0\x53\x76\xc0\x05\x01\xe0\x02\xff\x40";
+    assert_eq!([4, 5].map(|count| Sections::parse(&nulls.repeat(count)).is_ok()), [true, false]);
 }
 
 #[test]

@@ -30,10 +30,10 @@ const CREDIT_MIN: usize = 8;
 const CREDIT_MAX: usize = 4_096;
 
 /// The size that messages are taken to have before the first has come, and for how many messages the past counts.
-const MESSAGE_BYTES_GUESS: usize = 4 << 10;
+const MESSAGE_BYTES_GUESS: usize = 16 << 10;
 const AVERAGE_WEIGHT: usize = 16;
 
-/// No credit is granted while a session has so much unconfirmed. Its publisher still has room for the granted credit.
+/// No credit is granted while a session has so much unconfirmed. Its publisher has room for twice as much.
 const UNCONFIRMED_BYTES_MAX: usize = 4 << 20;
 
 /// How often a link that lacks credit looks whether the node has disk and memory again.
@@ -79,6 +79,8 @@ struct IncomingLink {
     message_bytes: usize,
     /// Why it is to be detached. It takes no more messages then.
     failure: Option<Error>,
+    /// The flag `closed` of the client's `detach`, which is answered once its messages have their outcomes.
+    is_closed: Option<bool>,
     _counted: Option<Opened>,
 }
 
@@ -115,7 +117,9 @@ impl IncomingLinks {
                 match request {
                     Request::Message(handle, message) => self.receive(handle, message).await?,
                     Request::Attach(link) => Box::pin(self.attach(*link)).await?,
-                    Request::Detach(handle, is_closed) => Box::pin(self.detach(*handle, is_closed)).await?,
+                    Request::Detach(handle, is_closed) => {
+                        _ = self.links.entry(*handle).and_modify(|found| found.is_closed = Some(is_closed))
+                    }
                     Request::Echo(handle) => {
                         self.links.get(&handle).into_iter().for_each(|found| found.link.send_flow(false))
                     }
@@ -123,8 +127,12 @@ impl IncomingLinks {
             }
             self.publisher.flush();
             drop(charge);
-            while let Some((&handle, _)) = self.links.iter().find(|(_, found)| found.failure.is_some()) {
-                Box::pin(self.detach(handle, true)).await?;
+            while let Some((&handle, _)) = self
+                .links
+                .iter()
+                .find(|(handle, found)| found.is_ending() && !self.confirms.has_any_of(**handle))
+            {
+                Box::pin(self.detach(handle)).await?;
             }
             if is_last {
                 return Ok(());
@@ -151,13 +159,22 @@ impl IncomingLinks {
         let mut error = ending?;
         while let Some((_, mut found)) = self.links.pop_first() {
             terminus::delete_dynamic_queue(&self.context, &mut found.link).await;
-            error = error.or(found.failure);
+            match found.is_closed {
+                Some(is_closed) => found.link.detach(is_closed, found.failure),
+                None => error = error.or(found.failure),
+            }
         }
         error.map_or(Ok(()), Err)
     }
 
     async fn attach(&mut self, mut link: Link) -> Result<(), Error> {
         self.publisher.flush();
+        // Clients match the answers by name.
+        if let Some((&old, _)) =
+            self.links.iter().find(|(_, old)| old.is_ending() && old.link.name == link.name)
+        {
+            self.detach(old).await?;
+        }
         match terminus::open_target(&self.context, &mut link, &mut self.publisher).await {
             Ok(target) => {
                 link.accept();
@@ -168,6 +185,7 @@ impl IncomingLinks {
                     target,
                     message_bytes: MESSAGE_BYTES_GUESS,
                     failure: None,
+                    is_closed: None,
                     _counted,
                 };
                 self.links.insert(handle, Box::new(link));
@@ -180,14 +198,14 @@ impl IncomingLinks {
     }
 
     /// Detaches a link once its messages have their outcomes.
-    async fn detach(&mut self, handle: u16, is_closed: bool) -> Result<(), Error> {
+    async fn detach(&mut self, handle: u16) -> Result<(), Error> {
         while self.confirms.has_any_of(handle) {
             let outcomes = self.publisher.wait().await;
             self.answer(outcomes)?;
         }
         if let Some(mut found) = self.links.remove(&handle) {
             terminus::delete_dynamic_queue(&self.context, &mut found.link).await;
-            found.link.detach(is_closed, found.failure);
+            found.link.detach(found.is_closed.unwrap_or(true), found.failure);
         }
         Ok(())
     }
@@ -198,7 +216,9 @@ impl IncomingLinks {
         let is_short = || {
             self.confirms.bytes() >= UNCONFIRMED_BYTES_MAX || self.context.service.amqp().pressure().is_some()
         };
-        for IncomingLink { link, target, message_bytes, .. } in self.links.values_mut().map(Box::as_mut) {
+        for IncomingLink { link, target, message_bytes, .. } in
+            self.links.values_mut().map(Box::as_mut).filter(|found| !found.is_ending())
+        {
             let credit = (CREDIT_BYTES / *message_bytes).clamp(CREDIT_MIN, CREDIT_MAX) as u32;
             if link.credit <= credit / 2
                 && (*target == Target::Management || !*is_held_back.get_or_insert_with(is_short))
@@ -210,15 +230,14 @@ impl IncomingLinks {
         is_held_back == Some(true)
     }
 
-    async fn receive(&mut self, handle: u16, message: Message) -> Result<(), Error> {
+    async fn receive(&mut self, handle: u16, mut message: Message) -> Result<(), Error> {
         if let Some(outcomes) = self.publisher.take_finished() {
             self.answer(outcomes)?;
         }
-        while !self.publisher.has_room()
+        if !self.publisher.has_room()
             && self.links.get(&handle).is_some_and(|found| found.target != Target::Management)
         {
-            let outcomes = Box::pin(self.publisher.wait()).await;
-            self.answer(outcomes)?;
+            Box::pin(self.wait_for_room(&mut message)).await?;
         }
         let (Self { context, links, publisher, confirms, outgoing }, delivery_id) =
             (self, message.delivery_id);
@@ -257,6 +276,22 @@ impl IncomingLinks {
         Ok(())
     }
 
+    /// Refuses a message instead of waiting for disk space. The connection would soon be left unread, and with it the
+    /// settlements that free the space.
+    async fn wait_for_room(&mut self, message: &mut Message) -> Result<(), Error> {
+        while !self.publisher.has_room() {
+            if message.delivery_id.is_some() && self.context.service.amqp().is_short_of_disk() {
+                let error =
+                    Error::new(Condition::RESOURCE_LIMIT_EXCEEDED, "low on disk; publish it again later");
+                message.content = Content::Refused(Box::new(error));
+                break;
+            } else if let Ok(outcomes) = time::timeout(PRESSURE_PERIOD, self.publisher.wait()).await {
+                self.answer(outcomes)?;
+            }
+        }
+        Ok(())
+    }
+
     fn answer(&mut self, outcomes: PublishOutcomes) -> Result<(), Error> {
         self.confirms.answer(outcomes, |handle, error| {
             if let Some(found) = self.links.get_mut(&handle) {
@@ -267,6 +302,10 @@ impl IncomingLinks {
 }
 
 impl IncomingLink {
+    const fn is_ending(&self) -> bool {
+        self.failure.is_some() || self.is_closed.is_some()
+    }
+
     fn on_unrouted(&mut self, confirms: &Confirms, delivery_id: Option<u32>) {
         confirms.release(delivery_id);
         if let Target::Fixed(address) = &self.target {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skein_amqp1::{
-    Condition, Error,
+    Condition, Error, frame,
     types::{
         definitions::{ReceiverSettleMode, Role, SenderSettleMode},
         performatives::{Attach, Detach, Flow},
@@ -57,7 +57,7 @@ impl Link {
         let attach = self.request.as_deref_mut().expect("a link is checked before it is answered");
         let settles_second =
             attach.role == Role::Receiver && attach.rcv_settle_mode == ReceiverSettleMode::Second;
-        if attach.incomplete_unsettled || attach.unsettled.as_ref().is_some_and(|map| !map.is_empty()) {
+        if attach.incomplete_unsettled {
             Err(Error::new(Condition::NOT_IMPLEMENTED, "links cannot be resumed; attach a new one"))
         } else if settles_second && !self.is_settled {
             Err(Error::new(Condition::NOT_IMPLEMENTED, "rcv-settle-mode second is not supported"))
@@ -76,7 +76,7 @@ impl Link {
         let Some(request) = self.request.take() else { return };
         let is_sender = request.role == Role::Receiver;
         let paired = request.properties.into_iter().flatten().find(|(name, _)| name.as_str() == "paired");
-        self.writer.send(&Attach {
+        let answer = Attach {
             handle: u32::from(*self.handle).into(),
             role: if is_sender { Role::Sender } else { Role::Receiver },
             snd_settle_mode: if is_sender && !self.is_settled {
@@ -93,7 +93,9 @@ impl Link {
             desired_capabilities: None,
             properties: paired.map(|entry| [entry].into_iter().collect()),
             ..*request
-        });
+        };
+        let context = &self.writer.context;
+        context.output.append(|out| frame::encode_attach(out, context.number, &answer));
     }
 
     /// Ends the link. One that was not accepted is refused: its `attach` lacks the node's terminus.

@@ -44,8 +44,10 @@ use crate::{
     shared::Shared,
 };
 
-/// The most responses to management requests that wait for a link's credit.
+/// The most responses to management requests that wait for a link's credit, and the most once all clients together have
+/// used up the node's budget.
 const RESPONSES_MAX: usize = 1_024;
+const RESPONSES_SCARCE: usize = 8;
 
 /// The most events of streams that are handled before the links take their turns.
 const EVENTS_MAX: usize = 16;
@@ -274,7 +276,7 @@ impl OutgoingLinks {
             Error::new(Condition::PRECONDITION_FAILED, "a management link needs a receiver of the same name")
         })?;
         let is_scarce = self.shared.overrun.used() > self.shared.overrun_bytes_max;
-        if waiting.len() >= if is_scarce { 1 } else { RESPONSES_MAX } {
+        if waiting.len() >= if is_scarce { RESPONSES_SCARCE } else { RESPONSES_MAX } {
             return Err(Error::new(
                 Condition::RESOURCE_LIMIT_EXCEEDED,
                 "the client does not take its responses",
@@ -377,6 +379,9 @@ impl OutgoingLinks {
             }
             (_, Some(Reason::InvalidSetting)) if error.message().contains("x-stream-offset") => {
                 terminus::not_a_stream()
+            }
+            (_, Some(Reason::OverBudget | Reason::DiskFull)) if is_attached => {
+                return Err(Error::new(Condition::CONNECTION_FORCED, error));
             }
             _ if is_attached && error.kind() == ErrorKind::NotFound => terminus::deleted(queue),
             _ => unless_fatal(refusal(error, context, Subject::Queue(queue)))?,

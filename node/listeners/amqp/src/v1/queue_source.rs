@@ -35,7 +35,7 @@ pub(super) struct QueueSource {
     pub(super) is_polled: bool,
     /// When the backlog is returned, unless the link gets credit.
     return_at: Option<Instant>,
-    /// The leaders get no credit meanwhile, so that no later message overtakes the returned ones.
+    /// Nothing is sent or granted meanwhile, so that no later message overtakes the returned ones.
     is_returning: bool,
 }
 
@@ -61,7 +61,8 @@ impl QueueSource {
     ) -> Result<(), Error> {
         let (mut message, mut bytes_left) = (BytesMut::new(), TURN_BYTES);
         let now_ms = if self.expressions.is_empty() { 0 } else { context.env.clock().wall_ms() };
-        while bytes_left > 0
+        while !self.is_returning
+            && bytes_left > 0
             && link.credit > 0
             && deliveries.is_ready()
             && let Some(source) = consumer.take_turn()
@@ -103,7 +104,8 @@ impl QueueSource {
         let has_surplus = credit == 0 && consumer.terms.as_stream.is_none() && consumer.backlog_count() > 0;
         self.return_at =
             has_surplus.then(|| self.return_at.unwrap_or_else(|| Instant::now() + SURPLUS_WAIT_MAX));
-        if self.return_at.take_if(|at| *at <= Instant::now()).is_some() {
+        // More may follow the backlog, until the leaders have answered.
+        if self.is_returning || self.return_at.take_if(|at| *at <= Instant::now()).is_some() {
             consumer.subscriptions.iter_mut().for_each(AmqpSubscription::return_backlog);
             self.is_returning = true;
         }

@@ -114,8 +114,7 @@ impl Session {
             }
             // The node settles first, so a sender's disposition changes nothing.
             Body::Disposition(_) => {}
-            Body::Flow(mut flow) => {
-                flow.properties = None;
+            Body::Flow(flow) => {
                 match flow.handle.as_ref().map(|handle| self.routes.get(&handle.0).ok_or(handle.0)) {
                     Some(Err(handle)) => self.fail(Condition::UNATTACHED_HANDLE, handle),
                     Some(Ok(Route { handle, assembly: Some(_), .. })) => {

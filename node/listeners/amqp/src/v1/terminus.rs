@@ -6,13 +6,12 @@ use skein_amqp1::{
     Condition, Error,
     address::{self, Address, MANAGEMENT},
     filter::Filter,
-    serde_amqp,
     types::{
         messaging::{
             self, DeleteOnClose, DistributionMode, LifetimePolicy, Outcome, Released, TargetArchetype,
             TerminusExpiryPolicy,
         },
-        primitives::Symbol,
+        primitives::{self, Symbol},
     },
     value::Value,
 };
@@ -93,11 +92,12 @@ pub(super) async fn open_source(context: &ChannelContext, link: &mut Link) -> Re
     let (is_settled, tag) =
         (link.is_settled, ShortString::truncated(link.name.replace(char::is_control, "?")));
     let attach = link.checked_request()?;
-    let priority = attach.properties.as_ref().and_then(|all| all.get("rabbitmq:priority")).map(|priority| {
-        let priority = with_encoded(priority, |priority| priority.integer()?.try_into().ok());
-        priority.ok_or_else(|| Error::new(Condition::INVALID_FIELD, "rabbitmq:priority must be an int"))
-    });
-    let priority = priority.transpose()?.unwrap_or(0);
+    let priority = match attach.properties.as_ref().and_then(|all| all.get("rabbitmq:priority")) {
+        Some(primitives::Value::Long(priority)) => i32::try_from(*priority).ok(),
+        other => other.is_none().then_some(0),
+    };
+    let priority =
+        priority.ok_or_else(|| Error::new(Condition::INVALID_FIELD, "rabbitmq:priority must be an int"))?;
     let no_queue = || Error::new(Condition::INVALID_FIELD, "a receiver needs the source /queues/NAME");
     let source = attach.source.as_deref_mut().ok_or_else(no_queue)?;
     let (as_stream, expressions) = read_filters(source, context.env.clock().wall_ms())?;
@@ -155,34 +155,28 @@ fn read_filters(
         let key = key.as_str();
         let invalid =
             || Error::new(Condition::INVALID_FIELD, format_args!("the filter '{key}' has an invalid value"));
-        with_encoded(entry, |entry| {
-            // Older clients name RabbitMQ's filters only by their keys.
-            let (descriptor, value) = entry.described().unwrap_or((Value::default(), entry));
-            match descriptor.text().unwrap_or(key) {
-                "rabbitmq:stream-offset-spec" => {
-                    let time = value.timestamp().map(|ms| Position::TimeMs(ms.max(0).unsigned_abs()));
-                    start = Some(
-                        time.or_else(|| arguments::start(kind(value)?, false, now_ms)).ok_or_else(invalid)?,
-                    );
-                }
-                "rabbitmq:stream-filter" => values = Some((kind(value), invalid())),
-                "rabbitmq:stream-match-unfiltered" => {
-                    matches_unfiltered = value.boolean().ok_or_else(invalid)?
-                }
-                _ => {
-                    match Filter::parse(descriptor, value)?.filter(|_| expressions.len() < EXPRESSIONS_MAX) {
-                        Some(expression) => expressions.push(expression),
-                        None => {
-                            return Err(Error::new(
-                                Condition::NOT_IMPLEMENTED,
-                                format_args!("the filter '{key}' is not supported"),
-                            ));
-                        }
-                    }
-                }
+        let primitives::Value::Binary(encoded) = entry else { return Err(invalid()) };
+        let entry = Value::take(&mut &encoded[..]).ok_or_else(invalid)?;
+        // Older clients name RabbitMQ's filters only by their keys.
+        let (descriptor, value) = entry.described().unwrap_or((Value::default(), entry));
+        match descriptor.text().unwrap_or(key) {
+            "rabbitmq:stream-offset-spec" => {
+                let time = value.timestamp().map(|ms| Position::TimeMs(ms.max(0).unsigned_abs()));
+                start =
+                    Some(time.or_else(|| arguments::start(kind(value)?, false, now_ms)).ok_or_else(invalid)?);
             }
-            Ok(())
-        })?;
+            "rabbitmq:stream-filter" => values = Some((kind(value), invalid())),
+            "rabbitmq:stream-match-unfiltered" => matches_unfiltered = value.boolean().ok_or_else(invalid)?,
+            _ => match Filter::parse(descriptor, value)?.filter(|_| expressions.len() < EXPRESSIONS_MAX) {
+                Some(expression) => expressions.push(expression),
+                None => {
+                    return Err(Error::new(
+                        Condition::NOT_IMPLEMENTED,
+                        format_args!("the filter '{key}' is not supported"),
+                    ));
+                }
+            },
+        }
     }
     let filter = values
         .map(|(values, invalid)| arguments::filter(values, matches_unfiltered).ok_or(invalid))
@@ -190,11 +184,6 @@ fn read_filters(
     let is_stream =
         entries().next().is_some() || matches!(source.distribution_mode, Some(DistributionMode::Copy));
     Ok((is_stream.then_some(StreamOptions { start, filter }), expressions))
-}
-
-/// Passes a decoded value to code that reads encoded ones.
-fn with_encoded<T>(value: &serde_amqp::Value, read: impl FnOnce(Value<'_>) -> T) -> T {
-    read(Value::take(&mut &serde_amqp::to_vec(value).unwrap_or_default()[..]).unwrap_or_default())
 }
 
 fn kind(value: Value<'_>) -> Option<Kind> {
