@@ -30,7 +30,10 @@ pub const HEADER_DAMAGED: &str = "skein-dead-letter-damaged";
 /// The last error that a consumer has reported for the message. Missing or empty if there is none.
 pub const HEADER_ERROR: &str = "skein-dead-letter-error";
 
-/// All headers of a dead letter, except [`HEADER_ERROR`].
+/// The encoded `Annotations` that consumers have added to the message, if any.
+pub const HEADER_ANNOTATIONS: &str = "skein-dead-letter-annotations";
+
+/// All headers of a dead letter, except [`HEADER_ERROR`] and [`HEADER_ANNOTATIONS`].
 pub const HEADERS: [&str; 8] = [
     HEADER_QUEUE,
     HEADER_PARTITION,

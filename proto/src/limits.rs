@@ -47,6 +47,9 @@ pub const RESUME_RANGES_MAX: usize = 65_536;
 /// The error that a consumer reports for a message is cut off after this many bytes.
 pub const ERROR_BYTES_MAX: usize = 1_024;
 
+/// The most encoded bytes of the annotations that consumers add to a message.
+pub const ANNOTATIONS_BYTES_MAX: usize = 4 << 10;
+
 /// The most parts of one settlement: ranges of offsets, or lease tokens.
 pub const SETTLE_RANGES_MAX: usize = 16_384;
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use skein_proto::{broker::Reason, ids::Offset, limits, node};
+use skein_proto::{broker::Reason, ids::Offset, limits, node, schema};
 use tonic::Code;
 
 use super::{
@@ -47,7 +47,7 @@ pub struct Delivery {
 /// Messages with consecutive offsets in the same attempt, leased to this consumer.
 #[derive(Debug)]
 pub struct DeliveryBatch {
-    batch: node::DeliveryBatch,
+    batch: schema::node::DeliveryBatch,
     lease: Lease,
 }
 
@@ -123,11 +123,11 @@ impl Delivery {
 }
 
 impl DeliveryBatch {
-    pub(super) fn new(batch: node::DeliveryBatch, shared: Arc<Shared>, losses: u64) -> Self {
+    pub(super) fn new(batch: schema::node::DeliveryBatch, shared: Arc<Shared>, losses: u64) -> Self {
         Self { batch, lease: Lease { shared, losses } }
     }
 
-    pub(super) fn into_wire(self) -> node::DeliveryBatch {
+    pub(super) fn into_wire(self) -> schema::node::DeliveryBatch {
         self.batch
     }
 
@@ -323,7 +323,7 @@ impl BatchCursor {
 
     /// Returns the offsets of the messages that have not been taken.
     pub(super) fn rest(&self) -> Option<node::OffsetRange> {
-        let node::DeliveryBatch { first_offset, count, .. } = self.batch.batch;
+        let schema::node::DeliveryBatch { first_offset, count, .. } = self.batch.batch;
         let taken = self.taken_count;
         (count > taken)
             .then(|| node::OffsetRange { first: first_offset + u64::from(taken), count: count - taken })

@@ -5,7 +5,7 @@ use std::ops::Range;
 use rangemap::RangeSet;
 use skein_proto::{
     limits,
-    node::{DeliveryBatch, OffsetRange},
+    schema::node::{DeliveryBatch, OffsetRange},
 };
 
 use super::ranges::{end, offsets_of};

@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use skein_proto::{ids::ShardId, node};
+use skein_proto::{ids::ShardId, schema::node};
 use tokio::{sync::Notify, task::JoinHandle, time};
 
 use super::{

@@ -1,6 +1,6 @@
 //! Joins and merges ranges of offsets.
 
-use skein_proto::node::{DeliveryBatch, OffsetRange};
+use skein_proto::schema::node::{DeliveryBatch, OffsetRange};
 
 /// Returns the offsets of the messages in a batch.
 pub(super) fn offsets_of(batch: &DeliveryBatch) -> OffsetRange {

@@ -344,6 +344,7 @@ fn lease(queue: &mut Queue, group: &str, room: u64) -> Vec<node::DeliveryBatch> 
             published_at_ms: published_at_ms(offset),
             batch,
             maybe_redelivered: false,
+            annotations: None,
         });
     }
     queue.groups = groups;

@@ -42,6 +42,7 @@ use self::routed::{RoundOutcome, StallTimer};
 pub use super::internal_client::{InternalClient as Courier, InternalClientError as CourierError};
 pub use super::internal_client::{RouteOutcome, RoutedBatch, RoutedLetters};
 use super::{
+    annotations,
     bodies::{Bodies, BodyError},
     internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
 };
@@ -56,9 +57,12 @@ const ROUNDS_AT_ONCE: usize = 16;
 const STEP_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The most that [`origin`] adds to a message, in bytes: two names, four numbers, a reason, seven header names and what
-/// protobuf puts around them; and the headers from an earlier origin, each no longer than a name; and two errors.
-const ORIGIN_BYTES_MAX: usize =
-    1_024 + 2 * (limits::ERROR_BYTES_MAX + 64) + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
+/// protobuf puts around them; and the headers from an earlier origin, each no longer than a name; two errors; and
+/// the annotations.
+const ORIGIN_BYTES_MAX: usize = 1_024
+    + (annotations::HEADER_BYTES_MAX + 64)
+    + 2 * (limits::ERROR_BYTES_MAX + 64)
+    + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
 
 /// The largest dead letter below feature level 4. Its queue takes it whatever publishers may send now: a larger message
 /// may have been accepted before, and would hold up all later ones for ever.
@@ -121,6 +125,7 @@ struct Round {
     letters: Vec<(DeadLetter, BlockSlice)>,
     /// The errors that consumers have reported for them.
     errors: BTreeMap<Offset, String>,
+    annotations: BTreeMap<Offset, Bytes>,
     /// The name of the queue; for a partition, that of the whole queue.
     from_queue: String,
     from_partition: Option<u32>,
@@ -266,7 +271,9 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
             None => Destination::Queue(queue.settings().dead_letter_queue.clone()?),
         };
         let error_of = |offset| Some((offset, group.last_error(offset)?.to_owned()));
+        let annotations_of = |offset| Some((offset, group.annotations().get(&offset)?.clone()));
         Some(Round {
+            annotations: letters.iter().filter_map(|(letter, _)| annotations_of(letter.offset)).collect(),
             errors: letters.iter().filter_map(|(letter, _)| error_of(letter.offset)).collect(),
             producer,
             is_release: queue.settings().is_delay_queue(queue.name()),
@@ -463,7 +470,10 @@ fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec
     let headers =
         headers.into_iter().chain(partition).chain(error.map(|text| (dead_letter::HEADER_ERROR, text)));
     let headers = headers.map(|(name, value)| (name.to_owned(), value.into()));
-    let headers = headers.chain(first_origin(message)).collect();
+    let own = round.annotations.get(&letter.offset).map(|encoded| &encoded[..]);
+    let annotated = annotations::for_dead_letter(own, message.header(dead_letter::HEADER_ANNOTATIONS));
+    let annotated = annotated.map(|encoded| (dead_letter::HEADER_ANNOTATIONS.to_owned(), encoded));
+    let headers = headers.chain(first_origin(message)).chain(annotated).collect();
     let mut origin = Message { headers, ..Message::default() }.encode_to_vec();
     origin.extend(NO_TIMES);
     assert!(origin.len() <= ORIGIN_BYTES_MAX, "names are shorter than NAME_BYTES_MAX");
@@ -552,6 +562,7 @@ mod tests {
             producer: ProducerId::mixed([1]),
             letters: vec![(letter, slice.unwrap())],
             errors: BTreeMap::new(),
+            annotations: BTreeMap::new(),
             from_queue: "orders".to_owned(),
             from_partition: None,
             from_group: "mail".to_owned(),

@@ -5,6 +5,7 @@
 //! replicated, the task ends, since it has ended leases that the other replicas do not know to have ended; its
 //! successor starts from the replicated state again.
 
+mod annotate;
 mod backoff;
 mod filter_scan;
 mod lifetime;
@@ -138,6 +139,7 @@ pub(super) struct Deliverer {
     settling: VecDeque<BoxFuture<'static, OrderedStep>>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
     resuming: BTreeSet<ConsumerId>,
+    annotating: Vec<annotate::ReservedRoom>,
     /// Told of groups whose dead letters wait to be moved.
     dead_letters: mpsc::UnboundedSender<GroupKey>,
     /// When to check queues for messages past retention, by the steady clock; `None` while no queue ages.
@@ -179,6 +181,7 @@ pub(super) fn start(
         departures: Departures::new(),
         settling: VecDeque::new(),
         resuming: BTreeSet::new(),
+        annotating: Vec::new(),
         dead_letters,
         next_trim_ms: Some(0),
         idle: IdleQueues::default(),
@@ -448,6 +451,9 @@ impl Deliverer {
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
             }
+            Request::Annotate { consumer, nacks, reply } => {
+                let _ = reply.send(Box::pin(self.annotate(consumer, &nacks)).await);
+            }
             Request::Settle { key, items, errors, releases, reply } => {
                 self.settle(key, items, errors, releases, reply).await;
             }
@@ -709,7 +715,8 @@ impl Deliverer {
         let parts = deliveries.iter().flat_map(|delivery| {
             let below = self.tracked.get(&delivery.key).map_or(Offset::ZERO, TrackedGroup::delivered_below);
             let group = shard.queue(delivery.key.queue).and_then(|queue| queue.group(delivery.key.group));
-            release::split_repeats(*delivery, group, below)
+            annotate::split_annotated(*delivery, group)
+                .flat_map(move |part| release::split_repeats(part, group, below))
         });
         for (delivery, is_repeat) in parts {
             // A group's messages cannot vanish between two lines under one lock.
@@ -717,7 +724,8 @@ impl Deliverer {
                 continue;
             };
             let Some(queue) = shard.queue(delivery.key.queue) else { continue };
-            let filter = queue.group(delivery.key.group).and_then(broker::Group::filter).cloned();
+            let group = queue.group(delivery.key.group);
+            let filter = group.and_then(broker::Group::filter).cloned();
             let Some(outbox) = self.outboxes.get(&delivery.consumer) else { continue };
             tracing::trace!(
                 name: "granted",
@@ -729,7 +737,9 @@ impl Deliverer {
                 "leases granted"
             );
             let lease = Duration::from_millis(queue.settings().lease_ms.into());
-            let leased_until = outbox.lease_end(&delivery, handed_out_at + lease, is_repeat);
+            let mut leased_until = outbox.lease_end(&delivery, handed_out_at + lease, is_repeat);
+            leased_until.annotations =
+                group.and_then(|group| group.annotations().get(&delivery.first)).cloned().map(Box::new);
             let item = OutboxItem { delivery, slice, filter, leased_until };
             if last.as_mut().is_none_or(|last| !last.join(&item)) {
                 self.push(last.replace(item));

@@ -7,6 +7,7 @@
 //! the groups that earlier redrives left ([`redrive`]) and one that compacts queues by key ([`key_compaction`]). All of
 //! them end with the leadership, and a new leader starts from the replicated state alone.
 
+mod annotations;
 mod apply_events;
 mod bodies;
 mod body_sizes;
@@ -36,6 +37,8 @@ mod time_correction;
 mod tracked_group;
 mod unacked;
 
+#[doc(hidden)]
+pub use annotations::{Annotate, AnnotateError};
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
 #[doc(hidden)]

@@ -13,12 +13,14 @@ use std::{
     task::{Poll, Waker},
 };
 
+use bytes::Bytes;
+use prost::Message as _;
 use skein_node_core::{
     broker::BlockSlice,
     dispatch::{ConsumerId, Delivery},
 };
 use skein_node_env::lock::Mutex;
-use skein_proto::limits;
+use skein_proto::{limits, schema::node::Annotations};
 use tokio::{sync::mpsc, time::Instant};
 
 /// An outbox that has grown beyond this many items gives its memory back when it is emptied.
@@ -48,6 +50,8 @@ pub struct LeaseEnd {
     lapsed_below: Arc<AtomicU64>,
     /// Whether the messages may have had an earlier lease that their attempt does not count.
     pub(super) is_repeat: bool,
+    /// The encoded annotations of its only message. Boxed, because few items have any.
+    pub(super) annotations: Option<Box<Bytes>>,
 }
 
 impl PartialEq<Instant> for LeaseEnd {
@@ -64,6 +68,12 @@ impl PartialOrd<Instant> for LeaseEnd {
 }
 
 impl OutboxItem {
+    /// Returns the annotations of its message. An item that has any has only one.
+    #[doc(hidden)]
+    pub fn annotations(&self) -> Option<Annotations> {
+        Annotations::decode(self.leased_until.annotations.as_deref()?.clone()).ok()
+    }
+
     /// Returns what is left after the first `count` messages, if anything is.
     pub fn after(&self, count: u32) -> Option<Self> {
         let delivery = self.delivery.split_at(self.delivery.first.plus(count.into())).last()?;
@@ -78,7 +88,9 @@ impl OutboxItem {
         let (here, there) = (&self.delivery, &next.delivery);
         let is_next = (here.consumer, here.key, here.attempt, here.end())
             == (there.consumer, there.key, there.attempt, there.first)
-            && self.leased_until.is_repeat == next.leased_until.is_repeat;
+            && self.leased_until.is_repeat == next.leased_until.is_repeat
+            && self.leased_until.annotations.is_none()
+            && next.leased_until.annotations.is_none();
         let is_whole = |slice: &BlockSlice| (slice.skip, slice.take) == (0, slice.block_count);
         let (block, behind) = (&self.slice, &next.slice);
         let is_behind = (block.index, block.position + block.length) == (behind.index, behind.position);
@@ -170,7 +182,13 @@ impl OutboxSender {
 
     /// Returns the end of the lease that begins with a delivery, and lasts until `earliest` unless it is renewed.
     pub(super) fn lease_end(&self, delivery: &Delivery, earliest: Instant, is_repeat: bool) -> LeaseEnd {
-        LeaseEnd { earliest, place: delivery.place, lapsed_below: Arc::clone(&self.lapsed_below), is_repeat }
+        LeaseEnd {
+            earliest,
+            place: delivery.place,
+            lapsed_below: Arc::clone(&self.lapsed_below),
+            is_repeat,
+            annotations: None,
+        }
     }
 
     /// Notes that the lease of the message before a place has expired.
@@ -250,6 +268,7 @@ mod tests {
             place: first,
             lapsed_below: Arc::default(),
             is_repeat: false,
+            annotations: None,
         };
         OutboxItem { delivery, slice, filter: None, leased_until }
     }

@@ -106,6 +106,12 @@ impl<'a> Outgoing<'a> {
         Some(self.stored.get(field::AMQP1_SECTIONS)).filter(|sections| self.is_amqp && !sections.is_empty())
     }
 
+    /// Returns the names and values of `Message.headers`. Of a repeated name, the last counts.
+    #[doc(hidden)]
+    pub fn native_headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+        (!self.stored.get(field::HEADERS).is_empty()).then(|| self.stored.headers()).into_iter().flatten()
+    }
+
     /// Returns `Message.deaths`.
     #[doc(hidden)]
     #[must_use]

@@ -8,9 +8,10 @@ mod from_091;
 mod outgoing;
 mod published;
 mod retained;
+mod returned;
 mod sections;
 #[cfg(test)]
 mod tests;
 mod to_091;
 
-pub use self::{outgoing::Outgoing, sections::Sections};
+pub use self::{outgoing::Outgoing, returned::is_annotation_name, sections::Sections};

@@ -201,8 +201,13 @@ fn dispositions_agree_with_the_library() {
     let message_annotations = Some(annotations.into_iter().map(|(key, value)| (key.into(), value)).collect());
     let modified = Modified { delivery_failed: Some(true), undeliverable_here: None, message_annotations };
     let (delivery_time_ms, annotations) = (Some(9), "x-opt-why: late".to_owned());
-    let delayed =
-        Outcome::Modified { is_failed: true, is_undeliverable: false, delivery_time_ms, annotations };
+    let delayed = Outcome::Modified {
+        is_failed: true,
+        is_undeliverable: false,
+        delivery_time_ms,
+        annotations,
+        entries: b"\xa3\x09x-opt-why\xa1\x04late".to_vec(),
+    };
     let error = Some(Error::new(Condition::NOT_FOUND, "gone").into());
     for (state, outcome) in [
         (DeliveryState::Received(Received { section_number: 0, section_offset: 0 }), None),

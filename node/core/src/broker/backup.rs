@@ -13,6 +13,9 @@ use super::{
 /// The most ranges of each kind in one record of a group: together less than 1 MiB.
 const GROUP_RANGES_MAX: usize = 4_096;
 
+/// The most annotated messages in one record of a group: 256 KiB.
+const GROUP_ANNOTATIONS_MAX: usize = 64;
+
 /// The most committed offsets in one item: 1 MiB with the longest metadata.
 const OFFSETS_MAX: usize = 256;
 
@@ -218,13 +221,17 @@ fn split(mut group: GroupRecord) -> Vec<GroupRecord> {
     let mut returned = std::mem::take(&mut group.returned).into_iter();
     let mut dead_letters = std::mem::take(&mut group.dead_letters).into_iter();
     let mut parked = std::mem::take(&mut group.parked).into_iter();
+    let mut annotations = std::mem::take(&mut group.annotations).into_iter();
     let mut parts = Vec::new();
-    while parts.is_empty() || acked.len() + returned.len() + dead_letters.len() + parked.len() > 0 {
+    while parts.is_empty()
+        || acked.len() + returned.len() + dead_letters.len() + parked.len() + annotations.len() > 0
+    {
         parts.push(GroupRecord {
             acked: acked.by_ref().take(GROUP_RANGES_MAX).collect(),
             returned: returned.by_ref().take(GROUP_RANGES_MAX).collect(),
             dead_letters: dead_letters.by_ref().take(GROUP_RANGES_MAX).collect(),
             parked: parked.by_ref().take(GROUP_RANGES_MAX).collect(),
+            annotations: annotations.by_ref().take(GROUP_ANNOTATIONS_MAX).collect(),
             ..group.clone()
         });
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use skein_proto::ids::{GroupId, Offset, ProducerId, Sequence};
 
 use super::{BlockSpan, MessageMeta, RecordProducer, Routed};
@@ -88,6 +89,8 @@ pub enum QueueChange {
         group: GroupId,
         /// The error of each message.
         errors: BTreeMap<Offset, String>,
+        /// The encoded annotations of each message, which replace its earlier ones.
+        annotations: BTreeMap<Offset, Bytes>,
         /// As in [`Command::Settle`](super::Command::Settle).
         seek_count: u32,
     },

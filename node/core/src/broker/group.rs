@@ -2,6 +2,7 @@
 //! dead-lettered, parked or dropped.
 
 mod adoption;
+mod annotations;
 mod dead_letters;
 mod errors;
 mod invariants;
@@ -12,13 +13,15 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
 use skein_proto::{
     ids::{GroupId, Offset, Sequence},
     names::REDRIVE_GROUP,
 };
 
-use self::{dead_letters::DeadLetters, errors::LastErrors, parked::ParkedMessages};
+use self::{annotations::Annotated, dead_letters::DeadLetters, errors::LastErrors, parked::ParkedMessages};
 pub use self::{
+    annotations::{ANNOTATIONS_COST_MAX, annotations_cost},
     dead_letters::{DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun},
     errors::{ERRORS_COST_MAX, error_cost},
     parked::PARKED_RANGES_MAX,
@@ -47,6 +50,7 @@ pub struct Group {
     /// Which messages the group wants. Read by the code that delivers.
     filter: Option<Arc<[u8]>>,
     errors: LastErrors,
+    annotated: Annotated,
     is_paused: bool,
 }
 
@@ -105,6 +109,7 @@ impl Group {
             seek_count: 0,
             filter: shared(filter),
             errors: LastErrors::default(),
+            annotated: Annotated::default(),
             is_paused: false,
         }
     }
@@ -206,6 +211,18 @@ impl Group {
     #[doc(hidden)]
     pub const fn is_paused(&self) -> bool {
         self.is_paused
+    }
+
+    /// Returns the encoded annotations of unacked messages.
+    #[doc(hidden)]
+    pub const fn annotations(&self) -> &BTreeMap<Offset, Bytes> {
+        &self.annotated.by_offset
+    }
+
+    /// Returns the cost of all annotations.
+    #[doc(hidden)]
+    pub const fn annotations_cost(&self) -> usize {
+        self.annotated.cost
     }
 
     /// Returns the last error that a consumer has reported for an unacked message.
@@ -315,6 +332,7 @@ impl Group {
         self.dead_letters.remove(range);
         self.parked.0.remove(range);
         self.errors.remove(range);
+        self.annotated.remove(range);
         if range.first == self.acked_floor {
             self.acked_floor = range.end();
             self.acked.remove(range);
@@ -389,6 +407,7 @@ impl Group {
         } else if let Some(park_ms) = policy.park_ms.filter(|_| reason == DeadLetterReason::MaxDeliveries) {
             self.returned.remove(range);
             self.errors.remove(range);
+            self.annotated.remove(range);
             self.parked.push(range, policy.now_ms, park_ms);
             taken.loss.parked += range.count;
             while let Some(excess) = self.parked.excess() {
@@ -499,6 +518,7 @@ impl Group {
         self.returned.clear();
         self.parked.0.clear();
         self.errors = LastErrors::default();
+        self.annotated = Annotated::default();
         self.dead_letters.clear();
     }
 
@@ -513,6 +533,15 @@ impl Group {
             seek_count == self.seek_count && self.open_in(OffsetRange::new(*offset, 1)).next().is_some()
         });
         self.errors.add(&errors, &self.dead_letters.offsets);
+    }
+
+    /// Replaces the annotations of messages, under the conditions of [`Self::note_errors`].
+    pub(super) fn annotate(&mut self, annotations: &BTreeMap<Offset, Bytes>, seek_count: u32) {
+        for (offset, encoded) in annotations {
+            if seek_count == self.seek_count && self.open_in(OffsetRange::new(*offset, 1)).next().is_some() {
+                self.annotated.set(*offset, encoded);
+            }
+        }
     }
 
     pub(super) fn set_filter(&mut self, filter: &[u8]) {
@@ -566,6 +595,7 @@ impl Group {
             filter: self.filter.as_deref().unwrap_or_default().to_vec(),
             parked: self.parked.0.iter().map(|(range, at_ms)| (range, *at_ms)).collect(),
             errors: self.errors.all().clone(),
+            annotations: self.annotations().clone(),
             is_paused: self.is_paused,
         }
     }
@@ -588,6 +618,7 @@ impl Group {
             seek_count: record.seek_count,
             filter: shared(&record.filter),
             errors: LastErrors::restore(record.errors),
+            annotated: Annotated::restore(&record.annotations),
             is_paused: record.is_paused,
         }
     }

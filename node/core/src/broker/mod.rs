@@ -77,11 +77,11 @@ pub use epoch::{Epoch, FormerEpoch, Truncation};
 pub use event::Event;
 /// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
 pub use group::DeadLetterReason as GiveUpReason;
+#[doc(hidden)]
+pub use group::{ANNOTATIONS_COST_MAX, ERRORS_COST_MAX, annotations_cost, error_cost};
 pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
-#[doc(hidden)]
-pub use group::{ERRORS_COST_MAX, error_cost};
 pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};

@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+use bytes::Bytes;
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId},
@@ -283,6 +284,8 @@ pub struct GroupRecord {
     pub parked: Vec<(OffsetRange, u64)>,
     /// The last reported errors of unacked messages.
     pub errors: BTreeMap<Offset, String>,
+    /// The encoded annotations of unacked messages.
+    pub annotations: BTreeMap<Offset, Bytes>,
     /// Whether an operator has stopped its deliveries.
     pub is_paused: bool,
 }

@@ -120,7 +120,7 @@ frozen! {
         name: String, acked_floor: Offset, acked: Vec<OffsetRange>, returned: Vec<(OffsetRange, Returned)>,
         dead_letters: Vec<DeadLetterRun>, next_dead_letter: Sequence, dead_lettered_total: u64, dropped_total: u64,
         seek_count: u32, filter: Vec<u8>, parked: Vec<(OffsetRange, u64)>,
-    } only live { errors: BTreeMap::new(), is_paused: false }
+    } only live { errors: BTreeMap::new(), annotations: BTreeMap::new(), is_paused: false }
 }
 
 frozen! {

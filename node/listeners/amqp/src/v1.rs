@@ -11,6 +11,7 @@ mod incoming;
 mod link;
 mod management;
 mod numbers;
+mod outcome;
 mod outgoing;
 mod queue_source;
 mod session;

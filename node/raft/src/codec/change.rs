@@ -38,11 +38,17 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
         &QueueChange::Measured { range, overhead_bytes } => {
             Change::Measured(wire::OverheadRun { range: Some(range_to_wire(range)), overhead_bytes })
         }
-        QueueChange::Failed { group, errors, seek_count } => Change::Failed(wire::FailedMessages {
-            group_id: group.get(),
-            errors: errors.iter().map(|(offset, text)| (offset.get(), text.clone())).collect(),
-            seek_count: *seek_count,
-        }),
+        QueueChange::Failed { group, errors, annotations, seek_count } => {
+            Change::Failed(wire::FailedMessages {
+                group_id: group.get(),
+                errors: errors.iter().map(|(offset, text)| (offset.get(), text.clone())).collect(),
+                annotations: annotations
+                    .iter()
+                    .map(|(offset, bytes)| (offset.get(), bytes.clone()))
+                    .collect(),
+                seek_count: *seek_count,
+            })
+        }
         &QueueChange::Pause { group, is_paused } => {
             Change::Pause(wire::PauseGroup { group_id: group.get(), is_paused })
         }
@@ -84,6 +90,7 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
         Change::Failed(failed) => QueueChange::Failed {
             group: GroupId::new(failed.group_id),
             errors: failed.errors.into_iter().map(|(offset, text)| (Offset::new(offset), text)).collect(),
+            annotations: failed.annotations.into_iter().map(|(at, bytes)| (Offset::new(at), bytes)).collect(),
             seek_count: failed.seek_count,
         },
         Change::Pause(pause) => {

@@ -599,6 +599,7 @@ fn group_to_wire(record: &GroupRecord) -> wire::GroupRecord {
     let parked = |&(range, at_ms): &(_, u64)| wire::ParkedRun { range: Some(range_to_wire(range)), at_ms };
     wire::GroupRecord {
         errors: record.errors.iter().map(|(offset, text)| (offset.get(), text.clone())).collect(),
+        annotations: record.annotations.iter().map(|(offset, bytes)| (offset.get(), bytes.clone())).collect(),
         is_paused: record.is_paused,
         parked: record.parked.iter().map(parked).collect(),
         name: record.name.clone(),
@@ -636,6 +637,7 @@ fn group_from_wire(record: wire::GroupRecord) -> Result<GroupRecord, DecodeError
     let parked = record.parked.into_iter().map(|run| Ok((required_range(run.range)?, run.at_ms)));
     Ok(GroupRecord {
         errors: record.errors.into_iter().map(|(offset, text)| (Offset::new(offset), text)).collect(),
+        annotations: record.annotations.into_iter().map(|(at, bytes)| (Offset::new(at), bytes)).collect(),
         is_paused: record.is_paused,
         parked: parked.collect::<Result<_, DecodeError>>()?,
         acked_floor: Offset::new(record.acked_floor),

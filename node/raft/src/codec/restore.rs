@@ -50,6 +50,11 @@ pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes
     if piece.items.iter().any(|item| matches!(item, BackupItem::Record(_, record) if is_paused(record))) {
         encoded.feature_level = FeatureLevel::PAUSED_GROUPS.get();
     }
+    let is_annotated =
+        |record: &Record| matches!(record, Record::Group(group) if !group.annotations.is_empty());
+    if piece.items.iter().any(|item| matches!(item, BackupItem::Record(_, record) if is_annotated(record))) {
+        encoded.feature_level = FeatureLevel::AMQP1.get();
+    }
     wire::Restore { attempt, piece: Some(encoded) }
 }
 

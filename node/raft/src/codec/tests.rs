@@ -329,6 +329,7 @@ fn group_record() -> impl Strategy<Value = Record> {
             let [floor, next, dead_lettered_total, dropped_total] = numbers;
             Record::Group(GroupRecord {
                 errors: acked.iter().map(|range| (range.first, name.clone())).collect(),
+                annotations: acked.iter().map(|range| (range.first, name.clone().into())).collect(),
                 is_paused: floor % 2 == 0,
                 parked: returned.iter().map(|(range, returned)| (*range, returned.not_before_ms)).collect(),
                 name,

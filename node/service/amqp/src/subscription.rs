@@ -293,10 +293,14 @@ impl AmqpSubscription {
 
     /// Like [`Self::settle`], for any way to return messages.
     pub fn nack(&mut self, offsets: OffsetRange, nack: Nack) {
-        let has_error = !nack.error.is_empty();
+        let is_large = !nack.error.is_empty() || !nack.annotations.is_empty();
+        if !nack.annotations.is_empty() {
+            // The leader may refuse them, and with them the whole settlement.
+            self.send_settlements();
+        }
         self.note_settlement(offsets, Some(nack));
-        if has_error {
-            // Many errors together could exceed the size limit of a request.
+        if is_large {
+            // Many of these together could exceed the size limit of a request.
             self.send_settlements();
         }
     }

@@ -88,7 +88,11 @@ impl Ledger {
         let mut ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
         for nack in &mut settle.nacks {
             nack.error = ReportedErrors::cut(&nack.error).to_owned();
-            ranges += nack.error.len() / size_of::<RangeRequest>();
+            let annotations = nack
+                .annotations
+                .iter()
+                .map(|(name, value)| name.len() + value.len() + size_of_val(name) + size_of_val(value));
+            ranges += (nack.error.len() + annotations.sum::<usize>()) / size_of::<RangeRequest>();
         }
         self.unanswered_ranges += ranges;
         let released =

@@ -376,6 +376,7 @@ impl DeliverySender {
                     published_at_ms,
                     batch,
                     maybe_redelivered: self.subscription.maybe_redelivered(&item),
+                    annotations: item.annotations(),
                 });
             }
             if let Some(rest) = rest {

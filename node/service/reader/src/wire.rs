@@ -5,7 +5,7 @@ use skein_node_core::{
     offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_service_base::{Error, durations::check_duration, errors, response_size};
-use skein_node_shard::{ReportedErrors, SettleError, SettleItem, SettleKind, UnsettledRange};
+use skein_node_shard::{Annotate, ReportedErrors, SettleError, SettleItem, SettleKind, UnsettledRange};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
     limits,
@@ -50,6 +50,20 @@ pub(super) fn releases(
         Ok((consumer, OffsetRange::new(Offset::new(first), count.into())))
     };
     nacks.iter().filter(|nack| nack.release).map(release).collect()
+}
+
+pub(super) fn annotations(nacks: &[StreamNack]) -> Vec<Annotate> {
+    let annotate = |nack: &StreamNack| {
+        let RangeRequest { first, count } = nack.offsets.unwrap_or_default();
+        let is_excused = nack.excused && !nack.release;
+        (is_excused || !nack.annotations.is_empty()).then(|| Annotate {
+            range: OffsetRange::new(Offset::new(first), count.into()),
+            values: nack.annotations.clone(),
+            is_excused,
+            is_rejected: nack.reject,
+        })
+    };
+    nacks.iter().filter_map(annotate).collect()
 }
 
 pub(super) fn reported_errors(settle: &StreamSettle) -> ReportedErrors {

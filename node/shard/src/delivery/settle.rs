@@ -137,8 +137,12 @@ impl Deliverer {
         let returned: OffsetSet = returns.iter().map(|back| back.range).collect();
         errors.retain(|offset, _| returned.contains(*offset));
         if !errors.is_empty() && self.group.feature_level() >= FeatureLevel::MESSAGE_ERRORS {
-            let change =
-                QueueChange::Failed { group: key.group, errors, seek_count: self.dispatcher.seek_count(key) };
+            let change = QueueChange::Failed {
+                group: key.group,
+                errors,
+                annotations: BTreeMap::new(),
+                seek_count: self.dispatcher.seek_count(key),
+            };
             self.propose(&Command::Change { queue: key.queue, change }, Vec::new(), None).await;
         }
     }

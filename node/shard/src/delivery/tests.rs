@@ -22,8 +22,8 @@ use tokio::{task::JoinHandle, time};
 
 use super::*;
 use crate::{
-    DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription, ReadyError, ReportedErrors,
-    RetireIf, SettleItem, SettleKind,
+    Annotate, AnnotateError, DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription,
+    ReadyError, ReportedErrors, RetireIf, SettleItem, SettleKind,
 };
 
 const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };
@@ -486,6 +486,33 @@ async fn a_queue_is_retired_on_its_conditions_and_the_next_leader_deletes_it() {
         }
     };
     time::timeout(SOON, deleted).await.unwrap();
+}
+
+#[tokio::test]
+async fn annotations_come_with_their_message_and_a_full_group_takes_only_those_of_rejects() {
+    let leader = Leader::of(Settings::default()).await;
+    let mut consumer = leader.join(240, PREFETCHING).await;
+    leader.publish(240).await;
+    assert_eq!(leader.drain(&mut consumer).await.len(), 240);
+    let id = consumer.consumer();
+    let annotate = |range, is_rejected| {
+        let values = [("a".to_owned(), vec![0_u8; 4_000].into())].into();
+        leader.delivery.annotate(id, vec![Annotate { range, values, is_excused: false, is_rejected }])
+    };
+    assert_eq!(annotate(range(1, 220), false).await, Ok(()));
+    assert_eq!(annotate(range(221, 10), false).await, Err(AnnotateError::GroupFull));
+
+    leader.release(&consumer, range(0, 3)).await;
+    leader.counts().await;
+    let mut items = Vec::new();
+    while consumer.outbox().take_waiting(&mut items) {}
+    let parts: Vec<_> =
+        items.iter().map(|item| (item.delivery.count, item.annotations().is_some())).collect();
+    assert_eq!(parts, [(1, false), (1, true), (1, true)]);
+
+    assert_eq!(annotate(range(221, 10), true).await, Ok(()));
+    leader.settle(&consumer, range(0, 100), SettleKind::Ack).await;
+    assert_eq!(annotate(range(231, 9), false).await, Ok(()));
 }
 
 #[tokio::test]

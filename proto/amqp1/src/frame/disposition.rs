@@ -42,6 +42,8 @@ pub enum Outcome {
         delivery_time_ms: Option<i64>,
         /// The other annotations that are texts or integers, for people.
         annotations: String,
+        /// The keys and values of all other annotations, encoded in turn.
+        entries: Vec<u8>,
     },
     /// The state of a transaction, or an unknown one.
     Unsupported,
@@ -92,10 +94,18 @@ fn modified(fields: Value<'_>) -> Option<Outcome> {
         let value = value.text().map(str::to_owned).or_else(|| Some(value.integer()?.to_string()))?;
         Some(format!("{}: {value}", key.text().filter(|key| *key != DELIVERY_TIME)?))
     });
+    let mut encoded = BytesMut::new();
+    for (key, value) in
+        annotations.map().into_iter().flatten().filter(|(key, _)| key.text() != Some(DELIVERY_TIME))
+    {
+        put::value(&mut encoded, key);
+        put::value(&mut encoded, value);
+    }
     Some(Outcome::Modified {
         is_failed: flag(failed)?,
         is_undeliverable: flag(undeliverable)?,
         delivery_time_ms: annotations.get(DELIVERY_TIME).and_then(|time| time.timestamp().or(time.integer())),
         annotations: entries.collect::<Vec<_>>().join(", "),
+        entries: encoded.to_vec(),
     })
 }

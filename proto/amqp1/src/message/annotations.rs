@@ -1,6 +1,8 @@
 //! The message annotations that a node adds on delivery.
 
-use bytes::{BufMut as _, BytesMut};
+use std::collections::BTreeMap;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
 use skein_amqp::dead_letter::{reason, summary_headers};
 use skein_proto::schema::broker::Death;
 
@@ -14,10 +16,16 @@ pub(super) struct Added<'a> {
     pub(super) texts: [(&'static str, &'a [u8]); 2],
     pub(super) numbers: [(&'static str, Option<i64>); 3],
     pub(super) deaths: &'a [Death],
+    /// The encoded values from consumers, which replace none of the above.
+    pub(super) returned: BTreeMap<String, Bytes>,
 }
 
 impl Added<'_> {
     pub(super) fn replaces(&self, name: &str) -> bool {
+        self.is_own(name) || self.returned.contains_key(name)
+    }
+
+    fn is_own(&self, name: &str) -> bool {
         self.texts.iter().any(|(own, _)| *own == name)
             || self.numbers.iter().any(|(own, number)| *own == name && number.is_some())
             || (!self.deaths.is_empty() && [DEATHS, "x-death"].contains(&name))
@@ -29,6 +37,9 @@ impl Added<'_> {
         put::descriptor(out, ANNOTATIONS);
         put::map(out, |out| {
             let mut map = Entries { count: published(out), out };
+            for (name, encoded) in self.returned.iter().filter(|(name, _)| !self.is_own(name)) {
+                map.key(name).put_slice(encoded);
+            }
             for (name, bytes) in self.texts {
                 put::value(map.key(name), text(bytes));
             }

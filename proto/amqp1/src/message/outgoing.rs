@@ -1,9 +1,11 @@
 //! Turns a `Message` into the payload of a transfer.
 
-use bytes::BytesMut;
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
 use skein_amqp::{Field, Framing, Properties};
 
-use super::{annotations::Added, from_091::Converted, retained, sections::HEADER};
+use super::{annotations::Added, from_091::Converted, retained, returned, sections::HEADER};
 use crate::{put, value::Value};
 
 const DELAY: &str = "x-delay";
@@ -18,8 +20,12 @@ pub struct Outgoing<'a> {
     pub stored: &'a [u8],
     /// Its queue, which is the routing key of a native message that has neither a topic nor a key.
     pub queue: &'a str,
-    /// The number of earlier deliveries that have failed.
+    /// The number of earlier attempts.
     pub delivery_count: u32,
+    /// How many of those have not failed.
+    pub excused_count: u32,
+    /// The encoded annotations that its queue's consumers have added.
+    pub annotations: Option<&'a BTreeMap<String, Bytes>>,
     /// Whether a consumer may have had it before.
     pub is_redelivered: bool,
     /// Its offset, if it is read from a stream.
@@ -32,7 +38,14 @@ impl Outgoing<'_> {
         let message = skein_amqp::Outgoing::of(self.stored).in_queue(self.queue);
         let (encoded, deaths) = (message.properties(UNLIMITED), message.deaths());
         let properties = Properties::parse(&encoded).unwrap_or_default();
-        self.put_header(out, &properties, !deaths.is_empty());
+        let (mut returned, earlier_failures) = returned::before_death(&message);
+        returned.extend(self.annotations.cloned().unwrap_or_default());
+        returned.retain(|name, encoded| returned::is_valid(name, encoded));
+        let failures = match self.delivery_count.saturating_sub(self.excused_count) {
+            0 => earlier_failures,
+            own => own,
+        };
+        self.put_header(out, &properties, failures, !deaths.is_empty() || earlier_failures > 0);
         // A delayed exchange negates the header, but not the retained annotation.
         let past_delay = match properties.headers.unwrap_or_default().get(DELAY.as_bytes()) {
             Some(Field::Integer(ms @ ..0)) => Some(ms),
@@ -46,6 +59,7 @@ impl Outgoing<'_> {
                 (DELAY, past_delay),
             ],
             deaths: &deaths,
+            returned,
         };
         let start = out.len();
         if put_original(out, &message, &added).is_none() {
@@ -56,7 +70,7 @@ impl Outgoing<'_> {
         }
     }
 
-    fn put_header(&self, out: &mut BytesMut, properties: &Properties<'_>, has_died: bool) {
+    fn put_header(&self, out: &mut BytesMut, properties: &Properties<'_>, failures: u32, has_died: bool) {
         put::descriptor(out, HEADER);
         put::list(out, |out| {
             put::boolean(out, properties.delivery_mode == Some(2));
@@ -70,7 +84,7 @@ impl Outgoing<'_> {
             }
             let is_first_acquirer = !self.is_redelivered && self.delivery_count == 0 && !has_died;
             put::boolean(out, is_first_acquirer);
-            put::uint(out, self.delivery_count);
+            put::uint(out, failures);
             5
         });
     }

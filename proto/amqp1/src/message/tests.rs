@@ -214,8 +214,15 @@ fn a_kafka_record_is_converted_and_annotated() {
     let headers = [("h".to_owned(), "v".into())].into();
     let stored = &Message { body: "body".into(), headers, kafka, ..Message::default() }.encode_to_vec();
     let mut out = BytesMut::new();
-    Outgoing { stored, queue: "work", delivery_count: 2, is_redelivered: true, stream_offset: Some(3) }
-        .encode(&mut out);
+    Outgoing {
+        stored,
+        queue: "work",
+        delivery_count: 2,
+        is_redelivered: true,
+        stream_offset: Some(3),
+        ..Outgoing::default()
+    }
+    .encode(&mut out);
     let sections = Sections::parse(&out).unwrap();
     let [durable, _, _, is_first, count] = sections.header.fields().unwrap();
     assert_eq!((durable.boolean(), is_first.boolean(), count.unsigned()), (Some(true), Some(false), Some(2)));
@@ -223,6 +230,28 @@ fn a_kafka_record_is_converted_and_annotated() {
     assert_eq!(sections.annotations.get("x-routing-key"), Some(string("work")));
     assert_eq!(sections.properties.fields::<10>().unwrap()[9].timestamp(), Some(7_001));
     assert_eq!((sections.application_properties.get("h"), sections.body), (Some(string("v")), BODY));
+}
+
+#[test]
+fn valid_annotations_of_consumers_replace_the_publishers_but_not_the_nodes() {
+    let stored =
+        &publish(&[&map(ANNOTATIONS, &[("x-a", TIME), ("x-b", TIME)]), BODY]).unwrap().encode_to_vec();
+    let added = [("x-a", b"\x50\x07"), ("x-b", b"\xa1\x07"), ("x-delivery-count", b"\x50\x07")];
+    let added: std::collections::BTreeMap<_, _> =
+        added.into_iter().map(|(name, value)| (name.to_owned(), Bytes::from_static(value))).collect();
+    let mut out = BytesMut::new();
+    Outgoing {
+        stored,
+        delivery_count: 3,
+        excused_count: 2,
+        annotations: Some(&added),
+        ..Outgoing::default()
+    }
+    .encode(&mut out);
+    let sections = Sections::parse(&out).unwrap();
+    let get = |name| sections.annotations.get(name).unwrap();
+    assert_eq!((get("x-a"), get("x-b"), get("x-delivery-count").integer()), (of(0x50, &[7]), TIME, Some(3)));
+    assert_eq!(sections.header.fields::<5>().unwrap()[4].unsigned(), Some(1));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use skein_proto::ids::{GroupId, Offset, Sequence};
 
-use super::{DeadLetters, Group};
+use super::{ANNOTATIONS_COST_MAX, DeadLetters, Group};
 use crate::{
     broker::{
         GroupRecord,
@@ -61,7 +61,12 @@ impl Group {
             require(at_ms <= VALUE_MAX, "a group has impossible parked messages")?;
             self.parked.0.insert(range, at_ms);
         }
-        Ok(())
+        for (&offset, encoded) in &record.annotations {
+            if (self.acked_floor..next_offset).contains(&offset) && !self.acked.contains(offset) {
+                self.annotated.set(offset, encoded);
+            }
+        }
+        require(self.annotated.cost <= ANNOTATIONS_COST_MAX, "a group has too many annotations")
     }
 
     fn require_untouched(&self, range: OffsetRange, next_offset: Offset) -> Result<(), &'static str> {

@@ -59,9 +59,12 @@ impl Shard {
                 self.note(Event::QueueOpened { queue: id });
                 Outcome::Settled
             }
-            QueueChange::Failed { group, ref errors, seek_count } => {
+            QueueChange::Failed { group, ref errors, ref annotations, seek_count } => {
                 let Some(queue) = self.change_queue(id) else { return Outcome::QueueNotFound };
-                let noted = queue.change_group(group, |group| group.note_errors(errors, seek_count));
+                let noted = queue.change_group(group, |group| {
+                    group.note_errors(errors, seek_count);
+                    group.annotate(annotations, seek_count);
+                });
                 noted.map_or(Outcome::GroupNotFound, |()| Outcome::Settled)
             }
             QueueChange::Pause { group, is_paused } => self.pause_group(id, group, is_paused),

@@ -29,6 +29,7 @@ use super::{
     delivery::{Deliveries, tags_of},
     link::{ATTACH_BYTES, Link, unless_fatal},
     numbers::Number,
+    outcome::nack_of,
     queue_source::QueueSource,
     terminus::{self, Source},
     writer::SessionWriter,
@@ -293,30 +294,18 @@ impl OutgoingLinks {
         Disposition { first, last, is_settled, outcome, .. }: Disposition,
     ) -> Result<(), Error> {
         let context = &self.writer.context;
-        let nack = match outcome {
-            Some(Outcome::Accepted) => None,
-            None if !is_settled => return Ok(()),
-            None | Some(Outcome::Released) => Some(Nack { release: true, ..Nack::default() }),
-            Some(
-                Outcome::Rejected(error)
-                | Outcome::Modified { is_undeliverable: true, annotations: error, .. },
-            ) => Some(Nack { reject: true, error, ..Nack::default() }),
-            Some(Outcome::Modified { is_failed, delivery_time_ms, annotations: error, .. }) => {
-                let delay_ms =
-                    delivery_time_ms.unwrap_or(0).saturating_sub_unsigned(context.env.clock().wall_ms());
-                let delay_ms = delay_ms.max(0).try_into().unwrap_or(u32::MAX);
-                Some(Nack { release: !is_failed && delay_ms == 0, reject: false, delay_ms, error })
-            }
-            Some(Outcome::Unsupported) => {
-                return Err(Error::new(Condition::NOT_IMPLEMENTED, "the delivery state is not supported"));
-            }
+        let Some(outcome) = outcome.or_else(|| is_settled.then_some(Outcome::Released)) else {
+            return Ok(());
         };
+        let nack = nack_of(outcome, || context.env.clock().wall_ms())?;
         let tags = &mut self.deliveries.tags;
         tags.take_range(tags_of(first, last, tags.next()), |run| {
             let Some(consumer) = self.streams.get_mut(run.source.consumer) else { return };
             let subscription = &mut consumer.subscriptions[run.source.partition];
             if let Some(nack) = &nack {
-                subscription.nack(run.offsets, nack.clone());
+                // In a quorum queue, every return counts towards the delivery limit.
+                let release = nack.release && !consumer.counts_deliveries;
+                subscription.nack(run.offsets, Nack { release, ..nack.clone() });
             } else {
                 subscription.settle(run.offsets, Settle::Ack);
                 context.counters.add(Count::Acked, run.offsets.count);

@@ -79,8 +79,16 @@ impl QueueSource {
                         let (queue, delivery_count, is_redelivered) =
                             (&terms.subscribe.queue, history.delivery_count, history.is_redelivered);
                         context.counters.add(Count::Redelivered, is_redelivered.into());
-                        Outgoing { stored, queue, delivery_count, is_redelivered, stream_offset }
-                            .encode(&mut message);
+                        Outgoing {
+                            stored,
+                            queue,
+                            delivery_count,
+                            is_redelivered,
+                            stream_offset,
+                            excused_count: history.excused_count,
+                            annotations: history.annotations,
+                        }
+                        .encode(&mut message);
                     })?;
                     bytes_left = bytes_left.saturating_sub(bytes);
                     let is_sent = self.matches(&message, now_ms) && {

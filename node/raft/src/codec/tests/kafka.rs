@@ -35,8 +35,9 @@ fn later_changes_round_trip_at_their_levels() {
     let resume = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
     let measured = QueueChange::Measured { range: OffsetRange::new(Offset::new(4), 5), overhead_bytes: 6 };
     let (group, errors) = (GroupId::new(2), [(Offset::new(4), "no".to_owned())].into());
+    let annotations = [(Offset::new(5), "encoded".into())].into();
     for (change, level) in [
-        (QueueChange::Failed { group, errors, seek_count: 3 }, FeatureLevel::MESSAGE_ERRORS),
+        (QueueChange::Failed { group, errors, annotations, seek_count: 3 }, FeatureLevel::MESSAGE_ERRORS),
         (QueueChange::Pause { group, is_paused: true }, FeatureLevel::PAUSED_GROUPS),
         (QueueChange::AnnouncePurge { message_count: 3 }, FeatureLevel::ARCHIVE),
         (resume, FeatureLevel::KAFKA_RECOVERY),

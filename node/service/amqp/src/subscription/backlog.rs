@@ -1,6 +1,6 @@
 //! The messages that a stream has delivered to this node, and that the client has not been sent yet.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Buf as _, Bytes};
 use prost::encoding::decode_varint;
@@ -18,25 +18,35 @@ pub struct DeliveryBacklog {
 
 struct Batch {
     offsets: OffsetRange,
-    history: History,
+    history: History<'static>,
+    annotations: Option<BTreeMap<String, Bytes>>,
     encoded: Bytes,
     charge: Charge,
 }
 
 /// A message's delivery history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct History {
+pub struct History<'a> {
     /// The number of earlier attempts.
     pub delivery_count: u32,
     /// Whether a consumer may have had it before.
     pub is_redelivered: bool,
+    /// How many of the earlier attempts have not failed.
+    pub excused_count: u32,
+    /// The annotations that consumers have added.
+    pub annotations: Option<&'a BTreeMap<String, Bytes>>,
 }
 
-impl History {
-    /// Returns the history that the messages of a delivery share.
-    pub const fn of(delivery: &DeliveryBatch) -> Self {
+impl History<'_> {
+    /// Returns the history that the messages of a delivery share, without the annotations.
+    pub fn of(delivery: &DeliveryBatch) -> Self {
         let delivery_count = delivery.attempt.saturating_sub(1);
-        Self { delivery_count, is_redelivered: delivery_count > 0 || delivery.maybe_redelivered }
+        Self {
+            delivery_count,
+            is_redelivered: delivery_count > 0 || delivery.maybe_redelivered,
+            excused_count: delivery.annotations.as_ref().map_or(0, |added| added.excused_attempts),
+            annotations: None,
+        }
     }
 }
 
@@ -60,6 +70,7 @@ impl DeliveryBacklog {
     pub(super) fn push(&mut self, delivery: DeliveryBatch, charge: &Charge, unacked: &OffsetSet) {
         let (all, history) = (offsets_of(&delivery), History::of(&delivery));
         let (mut rest, mut reached) = (delivery.batch, all.first);
+        let mut annotations = delivery.annotations.map(|added| added.values);
         for offsets in unacked.gaps(all) {
             rest.advance(length_of(&rest, offsets.first.since(reached)));
             let length =
@@ -70,6 +81,7 @@ impl DeliveryBacklog {
             self.batches.push_back(Batch {
                 offsets,
                 history,
+                annotations: annotations.take(),
                 encoded: rest.split_to(length),
                 charge: charge.clone(),
             });
@@ -82,12 +94,15 @@ impl DeliveryBacklog {
         &mut self,
         count_max: u64,
         bytes_max: usize,
-        mut write: impl FnMut(&[u8], History),
+        mut write: impl FnMut(&[u8], History<'_>),
     ) -> Option<(OffsetRange, usize, Charge)> {
         let batch = self.batches.front_mut()?;
         let (mut rest, mut count) = (&batch.encoded[..], 0);
         while count < count_max.min(batch.offsets.count) && batch.encoded.len() - rest.len() < bytes_max {
-            write(next_message(&mut rest), batch.history);
+            write(
+                next_message(&mut rest),
+                History { annotations: batch.annotations.as_ref(), ..batch.history },
+            );
             count += 1;
         }
         let bytes = batch.encoded.len() - rest.len();
@@ -141,7 +156,10 @@ mod tests {
         let mut written = Vec::new();
         let mut take = |count_max, bytes_max| {
             let taken = backlog.take(count_max, bytes_max, |message, history| {
-                assert_eq!(history, History { delivery_count: 1, is_redelivered: true });
+                assert_eq!(
+                    history,
+                    History { delivery_count: 1, is_redelivered: true, ..History::default() }
+                );
                 written.extend_from_slice(message);
             });
             taken.map(|(offsets, ..)| offsets)

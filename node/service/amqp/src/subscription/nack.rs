@@ -1,5 +1,8 @@
 //! Turns the ways in which a client returns messages into nacks that no leader refuses.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use skein_proto::{
     limits::{ERROR_BYTES_MAX, SETTLE_DURATION_MS_MAX},
     schema::node::{OffsetRange, StreamNack},
@@ -16,13 +19,17 @@ pub struct Nack {
     pub delay_ms: u32,
     /// Why the attempt has failed. Ignored for a release.
     pub error: String,
+    /// Merged into their annotations.
+    pub annotations: BTreeMap<String, Bytes>,
+    /// An attempt that they spend is no failure.
+    pub excused: bool,
 }
 
 impl Nack {
     pub(super) fn on_wire(&self, offsets: OffsetRange) -> StreamNack {
-        let offsets = Some(offsets);
+        let (offsets, annotations) = (Some(offsets), self.annotations.clone());
         if self.release && !self.reject && self.delay_ms == 0 {
-            return StreamNack { offsets, release: true, ..StreamNack::default() };
+            return StreamNack { offsets, release: true, annotations, ..StreamNack::default() };
         }
         StreamNack {
             offsets,
@@ -30,6 +37,8 @@ impl Nack {
             reject: self.reject,
             error: self.error[..self.error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned(),
             release: false,
+            annotations,
+            excused: self.excused,
         }
     }
 }
@@ -41,7 +50,7 @@ mod tests {
     #[test]
     fn conflicting_and_excessive_values_become_a_valid_nack() {
         let sent = |release, reject, delay_ms| {
-            let nack = Nack { release, reject, delay_ms, error: "€".repeat(1_000) };
+            let nack = Nack { release, reject, delay_ms, error: "€".repeat(1_000), ..Nack::default() };
             let sent = nack.on_wire(OffsetRange::default());
             (sent.release, sent.reject, sent.delay_ms, sent.error.len())
         };

@@ -188,5 +188,5 @@ impl Reader {
 }
 
 fn delivery(BrowsedBatch { first_offset, count, published_at_ms, batch, .. }: BrowsedBatch) -> DeliveryBatch {
-    DeliveryBatch { first_offset, count, attempt: 1, published_at_ms, batch, maybe_redelivered: false }
+    DeliveryBatch { first_offset, count, attempt: 1, published_at_ms, batch, ..DeliveryBatch::default() }
 }

@@ -118,6 +118,8 @@ impl OutgoingLink {
             arguments::check_stream(consumer, context.vhost())?;
             let terms = &mut consumer.terms;
             terms.timeout = context.service.amqp().consumer_timeout(&context.request, &terms.subscribe.queue);
+            consumer.counts_deliveries =
+                context.service.amqp().is_quorum_queue(&context.request, &terms.subscribe.queue);
             if let Some(options) = &mut terms.as_stream {
                 // For partitions that are added later.
                 options.start = Some(Position::Offset(0));
