@@ -451,9 +451,7 @@ impl Deliverer {
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
             }
-            Request::Annotate { consumer, nacks, reply } => {
-                let _ = reply.send(Box::pin(self.annotate(consumer, &nacks)).await);
-            }
+            Request::Annotate { id, nacks, reply } => _ = reply.send(self.annotate(id, &nacks).await),
             Request::Settle { key, items, errors, releases, reply } => {
                 self.settle(key, items, errors, releases, reply).await;
             }

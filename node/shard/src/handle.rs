@@ -373,7 +373,7 @@ pub(super) enum Request {
         reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
     Annotate {
-        consumer: ConsumerId,
+        id: ConsumerId,
         nacks: Vec<Annotate>,
         reply: oneshot::Sender<Result<(), AnnotateError>>,
     },
@@ -632,7 +632,7 @@ impl DeliveryHandle {
     #[doc(hidden)]
     pub async fn annotate(&self, consumer: ConsumerId, nacks: Vec<Annotate>) -> Result<(), AnnotateError> {
         let (reply, answer) = oneshot::channel();
-        self.send(Request::Annotate { consumer, nacks, reply }).await;
+        self.send(Request::Annotate { id: consumer, nacks, reply }).await;
         answer.await.unwrap_or(Ok(()))
     }
 

@@ -79,6 +79,10 @@ struct Leader {
 
 impl Leader {
     async fn of(settings: Settings) -> Self {
+        Self::at_level(settings, FeatureLevel::AMQP).await
+    }
+
+    async fn at_level(settings: Settings, level: FeatureLevel) -> Self {
         let node = IsolatedNode::start(None).await;
         node.lead().await;
         // Acks wait for a moment by the clock of the log.
@@ -90,8 +94,7 @@ impl Leader {
             }
         });
         let found = NodeCommand::Found { nodes: vec![(NodeId::new(1), NodeAddresses::default())] };
-        let raise =
-            NodeCommand::RaiseFeatureLevel { level: FeatureLevel::AMQP, nodes: [NodeId::new(1)].into() };
+        let raise = NodeCommand::RaiseFeatureLevel { level, nodes: [NodeId::new(1)].into() };
         for command in [found, raise] {
             node.groups
                 .catalog()
@@ -490,7 +493,7 @@ async fn a_queue_is_retired_on_its_conditions_and_the_next_leader_deletes_it() {
 
 #[tokio::test]
 async fn annotations_come_with_their_message_and_a_full_group_takes_only_those_of_rejects() {
-    let leader = Leader::of(Settings::default()).await;
+    let leader = Leader::at_level(Settings::default(), FeatureLevel::AMQP1).await;
     let mut consumer = leader.join(240, PREFETCHING).await;
     leader.publish(240).await;
     assert_eq!(leader.drain(&mut consumer).await.len(), 240);
