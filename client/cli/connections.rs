@@ -88,7 +88,7 @@ pub(crate) async fn run(client: &Client, args: ConnectionsArgs, output: &Output)
         return list(client, args, output).await;
     };
     let request = CloseConnectionRequest { id, reason: reason.unwrap_or_default() };
-    let closed = client.close_connection(&request).await?.closed.unwrap_or_default();
+    let closed = client.disconnect(&request).await?.closed.unwrap_or_default();
     let value = json!({ "id": request.id, "closed": true });
     Ok(output.result(&value, || format!("closed connection {}", describe(&closed)))?)
 }

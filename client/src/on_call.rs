@@ -34,11 +34,44 @@ macro_rules! calls {
     };
 }
 
-calls! {
+/// Defines released calls whose responses have grown. A hidden method beside each returns the whole response.
+macro_rules! frozen_calls {
+    ($($(#[$doc:meta])* $stub:ident.$method:ident($request:ident) -> $response:ident,
+        $repeat:ident, $live:ident;)*) => {
+        impl Client {$(
+            $(#[$doc])*
+            ///
+            /// # Errors
+            /// When the cluster refuses or does not answer; with [`Reason::NodeTooOld`] if a node lacks the call.
+            pub async fn $method(&self, request: &broker::$request) -> Result<skein_proto::broker::$response, Error> {
+                self.$live(request).await.map(Into::into)
+            }
+
+            #[doc(hidden)]
+            pub async fn $live(&self, request: &broker::$request) -> Result<broker::$response, Error> {
+                let answer = self.call(Repeat::$repeat, None, |channel| async move {
+                    let mut stub = $stub::new(channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+                    stub.$method(request.clone()).await
+                });
+                answer.await.map_err(explain_unimplemented)
+            }
+        )*}
+    };
+}
+
+frozen_calls! {
     /// Lists the busiest connections with their rates and queues. Needs the role monitor or admin.
-    ConnectionsClient.list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse, Reads;
+    ConnectionsClient.list_connection_traffic(ListConnectionTrafficRequest) -> ListConnectionTrafficResponse,
+        Reads, connection_traffic;
     /// Closes a client's connection to any node. Needs the role admin.
-    ConnectionsClient.close_connection(CloseConnectionRequest) -> CloseConnectionResponse, IfNotDone;
+    ConnectionsClient.close_connection(CloseConnectionRequest) -> CloseConnectionResponse,
+        IfNotDone, disconnect;
+    /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
+    SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse,
+        Reads, search;
+}
+
+calls! {
     /// Lists a group's oldest unacked messages.
     BacklogsClient.list_unacked(ListUnackedRequest) -> ListUnackedResponse, Reads;
     /// Acks, dead-letters or retries one unacked message.
@@ -53,8 +86,6 @@ calls! {
     OpenTransactionsClient.abort_transaction(AbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
     /// Aborts a transaction where it blocks queues, while its deciding shard has no quorum. Needs the role admin.
     OpenTransactionsClient.force_abort_transaction(ForceAbortTransactionRequest) -> AbortTransactionResponse, IfNotDone;
-    /// Scans the next part of a queue. Repeat the call with the response's cursor while `more` is true.
-    SearchClient.search_messages(SearchMessagesRequest) -> SearchMessagesResponse, Reads;
     /// Returns the last hour's rates and depths of the namespace, a queue or a group.
     HistoryClient.get_history(GetHistoryRequest) -> GetHistoryResponse, Reads;
     /// Lists the last hour's events of nodes, links and leaders.

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: skein
-description: A replicated message queue for gRPC, AMQP 0-9-1 and Kafka clients
+description: A replicated message queue for gRPC, AMQP and Kafka clients
 version: 0.4.0
 appVersion: 0.4.0
 # For ordinals that begin at 1, and the label that tells a pod its ordinal.

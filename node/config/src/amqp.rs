@@ -17,7 +17,7 @@ const FRAME_BYTES: RangeInclusive<u32> = FRAME_BYTES_MIN..=FRAME_BYTES_MAX;
 /// A year; longer times would only overflow.
 const CONSUMER_TIMEOUT_S_MAX: u32 = 366 * 24 * 3_600;
 
-/// How a node speaks AMQP 0-9-1.
+/// How a node speaks AMQP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AmqpConfig {

@@ -66,7 +66,7 @@ pub struct InitOptions {
     /// The port for other nodes.
     #[arg(long, value_name = "PORT", default_value = "7301")]
     peer_port: NonZero<u16>,
-    /// The port for AMQP 0-9-1 clients; 0 for none. Default: 5672, but none if --port is not the usual one either, or
+    /// The port for AMQP clients; 0 for none. Default: 5672, but none if --port is not the usual one either, or
     /// if the nodes are on this machine and another program has the port.
     #[arg(long, value_name = "PORT")]
     amqp_port: Option<u16>,

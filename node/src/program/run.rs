@@ -74,7 +74,7 @@ pub struct RunOptions {
     /// Overrides listen.peer: where other nodes connect, apart from clients. An empty address overrides nothing.
     #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_PEER")]
     listen_peer: Option<String>,
-    /// Overrides listen.amqp: where AMQP 0-9-1 clients connect. An empty address overrides nothing.
+    /// Overrides listen.amqp: where AMQP clients connect. An empty address overrides nothing.
     #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_AMQP")]
     listen_amqp: Option<String>,
     /// Overrides amqp.guest: from where AMQP clients may log in as guest/guest, as long as no login is required.

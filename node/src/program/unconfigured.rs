@@ -48,7 +48,7 @@ pub(super) struct UnconfiguredOptions {
     /// The port for other nodes. Default: 7301, or a later one.
     #[arg(long, value_name = "PORT", conflicts_with = "config")]
     peer_port: Option<NonZero<u16>>,
-    /// The port for AMQP 0-9-1 clients; 0 for none. Default: 5672, or a later one; none if --port is given.
+    /// The port for AMQP clients; 0 for none. Default: 5672, or a later one; none if --port is given.
     #[arg(long, value_name = "PORT", conflicts_with = "config")]
     amqp_port: Option<u16>,
     /// The port for Kafka clients; 0 for none. Default: 9092, or a later one; none if --port is given.

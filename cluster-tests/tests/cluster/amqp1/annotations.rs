@@ -61,19 +61,19 @@ async fn annotations_and_counts_outlive_the_leader_and_reach_the_dead_letter() {
         let letter = take(dead).await?;
         ensure!(counts(&letter) == (1, None, Some(8)) && letter.message.ends_with(UNUSUAL), "{letter:?}");
         ensure!(entry(&letter, ANNOTATIONS, "x-opt-why") == Some("busy"), "{letter:?}");
-        parts!(cluster, excess_annotations_end_the_link_and_lose_no_message);
+        parts!(cluster, excess_annotations_close_the_connection_and_lose_no_message);
         Ok(())
     })
     .await;
 }
 
-async fn excess_annotations_end_the_link_and_lose_no_message(cluster: &Cluster) -> Result<()> {
+async fn excess_annotations_close_the_connection_and_lose_no_message(cluster: &Cluster) -> Result<()> {
     let (client, text) = (&mut linked(cluster, "classic", &[]).await?, "x".repeat(3_000));
     fill(client, "a").await?;
     let first = take(client).await?;
     let second = give_back(client, &first, annotate(false, "x-a", text.as_str().into())).await?;
     let refused = give_back(client, &second, annotate(false, "x-b", text.as_str().into())).await;
-    ended(refused, "detach with amqp:precondition-failed")?;
+    ended(refused, "close with amqp:connection:forced")?;
     let again = take(&mut receiving(cluster, "classic").await?).await?;
     ensure!(["x-a", "x-b"].map(|name| entry(&again, ANNOTATIONS, name)) == [Some(text.as_str()), None]);
     Ok(())

@@ -163,7 +163,7 @@ async fn only_failed_deliveries_are_counted(cluster: &Cluster) -> Result<()> {
     let dead = &mut linked(cluster, "dead", &[]).await?;
     let arguments = [
         ("x-queue-type", "quorum".into()),
-        ("x-delivery-limit", Value::Long(2)),
+        ("x-delivery-limit", Value::Long(6)),
         ("x-dead-letter-exchange", "".into()),
         ("x-dead-letter-routing-key", "dead".into()),
     ];

@@ -80,6 +80,11 @@ impl Streams {
         let partitions =
             self.context.service.amqp().partition_count(&self.context.request, &terms.subscribe.queue);
         let mut consumer = Consumer::new(self.last_id, terms, partitions.is_some());
+        consumer.counts_deliveries = self
+            .context
+            .service
+            .amqp()
+            .is_quorum_queue(&self.context.request, &consumer.terms.subscribe.queue);
         let allowance = consumer.allowance(self.allowance());
         for _ in 0..partitions.unwrap_or(1) {
             self.feeds.push(consumer.subscribe(&self.context, allowance).into_future());

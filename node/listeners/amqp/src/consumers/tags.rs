@@ -151,9 +151,12 @@ impl Tags {
         }
     }
 
-    /// Drops the tags of a consumer.
-    pub(crate) fn forget(&mut self, consumer: u64) {
-        self.unacked.retain(|_, run| run.source.consumer != consumer);
+    /// Takes the unacked messages of a consumer, and passes them to `apply`.
+    pub(crate) fn take_of(&mut self, consumer: u64, apply: impl FnMut(TagRun)) {
+        self.unacked
+            .extract_if(.., |_, run| run.source.consumer == consumer)
+            .map(|(_, run)| run)
+            .for_each(apply);
     }
 
     /// Takes all unacked runs, even during a transaction. The transaction's settlements remain until its commit.

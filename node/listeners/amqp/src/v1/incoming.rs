@@ -118,10 +118,10 @@ impl IncomingLinks {
                     Request::Message(handle, message) => self.receive(handle, message).await?,
                     Request::Attach(link) => Box::pin(self.attach(*link)).await?,
                     Request::Detach(handle, is_closed) => {
-                        _ = self.links.entry(*handle).and_modify(|found| found.is_closed = Some(is_closed))
+                        _ = self.links.entry(*handle).and_modify(|found| found.is_closed = Some(is_closed));
                     }
                     Request::Echo(handle) => {
-                        self.links.get(&handle).into_iter().for_each(|found| found.link.send_flow(false))
+                        self.links.get(&handle).into_iter().for_each(|found| found.link.send_flow(false));
                     }
                 }
             }
@@ -319,7 +319,7 @@ impl IncomingLink {
             (None, ..) => {}
             (_, Target::Fixed(_), Condition::NOT_FOUND) => confirms.release(delivery_id),
             (Some(id), Target::Fixed(_), Condition::UNAUTHORIZED_ACCESS) => {
-                confirms.reject(id, error.clone())
+                confirms.reject(id, error.clone());
             }
             (Some(id), ..) => return confirms.reject(id, error),
         }

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use skein_amqp1::{Condition, Error, frame::Outcome, message::is_annotation_name, put, value::Value};
-use skein_node_service::subscription::Nack;
+use skein_node_service::subscription::{Nack, Settle};
 use skein_proto::limits::{ANNOTATIONS_BYTES_MAX, SETTLE_DURATION_MS_MAX};
+
+use crate::consumers::{streams::Streams, tags::TagRun};
 
 /// Returns `None` for an ack.
 pub(super) fn nack_of(outcome: Outcome, now_ms: impl FnOnce() -> u64) -> Result<Option<Nack>, Error> {
     Ok(match outcome {
         Outcome::Accepted => None,
-        Outcome::Released => Some(Nack { release: true, excused: true, ..Nack::default() }),
+        Outcome::Released => Some(released()),
         Outcome::Rejected(error) => Some(Nack { reject: true, error, ..Nack::default() }),
         Outcome::Modified {
             is_failed,
@@ -29,6 +31,19 @@ pub(super) fn nack_of(outcome: Outcome, now_ms: impl FnOnce() -> u64) -> Result<
             return Err(Error::new(Condition::NOT_IMPLEMENTED, "the delivery state is not supported"));
         }
     })
+}
+
+pub(super) fn released() -> Nack {
+    Nack { release: true, excused: true, ..Nack::default() }
+}
+
+pub(super) fn apply(streams: &mut Streams, run: TagRun, nack: Option<&Nack>) {
+    let Some(consumer) = streams.get_mut(run.source.consumer) else { return };
+    let subscription = &mut consumer.subscriptions[run.source.partition];
+    let Some(nack) = nack else { return subscription.settle(run.offsets, Settle::Ack) };
+    // In a quorum queue, every return counts towards the delivery limit.
+    let release = nack.release && !consumer.counts_deliveries;
+    subscription.nack(run.offsets, Nack { release, ..nack.clone() });
 }
 
 fn delay_until(time_ms: i64, now_ms: u64) -> Result<u32, Error> {

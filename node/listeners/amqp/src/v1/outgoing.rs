@@ -17,10 +17,7 @@ use skein_amqp1::{
     frame::{Disposition, Outcome},
     types::{definitions::Role, performatives::Flow},
 };
-use skein_node_service::{
-    ErrorKind,
-    subscription::{Nack, Settle},
-};
+use skein_node_service::ErrorKind;
 use skein_proto::schema::node::Reason;
 use tokio::{task::consume_budget, time::Instant};
 
@@ -29,7 +26,7 @@ use super::{
     delivery::{Deliveries, tags_of},
     link::{ATTACH_BYTES, Link, unless_fatal},
     numbers::Number,
-    outcome::nack_of,
+    outcome::{apply, nack_of, released},
     queue_source::QueueSource,
     terminus::{self, Source},
     writer::SessionWriter,
@@ -72,10 +69,11 @@ impl Queued for Request {
             Self::Attach(_) => ATTACH_BYTES,
             Self::Flow(..) => size_of::<Flow>(),
             Self::Response(_, response) => response.len(),
-            Self::Disposition(Disposition {
-                outcome: Some(Outcome::Rejected(text) | Outcome::Modified { annotations: text, .. }),
-                ..
-            }) => text.len(),
+            Self::Disposition(disposition) => match &disposition.outcome {
+                Some(Outcome::Rejected(error)) => error.len(),
+                Some(Outcome::Modified { annotations, entries, .. }) => annotations.len() + entries.len(),
+                _ => 0,
+            },
             _ => 0,
         }
     }
@@ -184,7 +182,13 @@ impl OutgoingLinks {
                 }
             }
             Request::Attach(link) => Box::pin(self.attach(*link)).await?,
-            Request::Detach(handle, is_closed) => self.end(*handle, is_closed, None),
+            Request::Detach(handle, is_closed) => {
+                // Its unsettled deliveries get the source's default outcome.
+                if let Some(id) = self.links.get(&handle).and_then(|found| found.consumer()) {
+                    self.deliveries.tags.take_of(id, |run| apply(&mut self.streams, run, Some(&released())));
+                }
+                self.end(*handle, is_closed, None);
+            }
             Request::Response(name, response) => self.respond(&name, response)?,
             Request::Fail(error) => return Err(error),
         }
@@ -300,16 +304,8 @@ impl OutgoingLinks {
         let nack = nack_of(outcome, || context.env.clock().wall_ms())?;
         let tags = &mut self.deliveries.tags;
         tags.take_range(tags_of(first, last, tags.next()), |run| {
-            let Some(consumer) = self.streams.get_mut(run.source.consumer) else { return };
-            let subscription = &mut consumer.subscriptions[run.source.partition];
-            if let Some(nack) = &nack {
-                // In a quorum queue, every return counts towards the delivery limit.
-                let release = nack.release && !consumer.counts_deliveries;
-                subscription.nack(run.offsets, Nack { release, ..nack.clone() });
-            } else {
-                subscription.settle(run.offsets, Settle::Ack);
-                context.counters.add(Count::Acked, run.offsets.count);
-            }
+            context.counters.add(Count::Acked, if nack.is_none() { run.offsets.count } else { 0 });
+            apply(&mut self.streams, run, nack.as_ref());
         });
         if !is_settled {
             self.writer.settle(Role::Sender, first, last, None);
@@ -344,7 +340,8 @@ impl OutgoingLinks {
         Ok(())
     }
 
-    /// Gives a link a new consumer where that helps, since clients do not attach again. Otherwise it is detached.
+    /// Clients do not attach a link again, but they do reconnect. So a link gets a new consumer where that helps, and is
+    /// detached only if its queue is gone or forbidden.
     fn on_failure(&mut self, failure: Failure) -> Result<(), Error> {
         let Some(found) =
             self.by_consumer.get(&failure.consumer).and_then(|handle| self.links.get_mut(handle))
@@ -359,7 +356,7 @@ impl OutgoingLinks {
                 if reason == Some(Reason::GroupMoved)
                     || (!is_attached && failure.is_of_other_kind(context) && !source.has_retried) =>
             {
-                self.deliveries.tags.forget(failure.consumer);
+                self.deliveries.tags.take_of(failure.consumer, drop);
                 self.by_consumer.remove(&failure.consumer);
                 source.consumer = self.streams.add(failure.terms);
                 (source.is_polled, source.has_retried) = (false, true);
@@ -369,10 +366,10 @@ impl OutgoingLinks {
             (_, Some(Reason::InvalidSetting)) if error.message().contains("x-stream-offset") => {
                 terminus::not_a_stream()
             }
-            (_, Some(Reason::OverBudget | Reason::DiskFull)) if is_attached => {
+            _ if is_attached && error.kind() == ErrorKind::NotFound => terminus::deleted(queue),
+            _ if is_attached && error.kind() != ErrorKind::PermissionDenied => {
                 return Err(Error::new(Condition::CONNECTION_FORCED, error));
             }
-            _ if is_attached && error.kind() == ErrorKind::NotFound => terminus::deleted(queue),
             _ => unless_fatal(refusal(error, context, Subject::Queue(queue)))?,
         };
         self.end(handle, true, Some(error));

@@ -110,7 +110,7 @@ impl Session {
                 }
             }
             Body::Disposition(disposition) if disposition.is_receiver => {
-                self.outgoing.push(outgoing::Request::Disposition(disposition))
+                self.outgoing.push(outgoing::Request::Disposition(disposition));
             }
             // The node settles first, so a sender's disposition changes nothing.
             Body::Disposition(_) => {}
@@ -129,10 +129,10 @@ impl Session {
             }
             Body::Detach(detach) => match self.routes.remove(&detach.handle.0) {
                 Some(Route { handle, assembly: Some(_), .. }) => {
-                    self.incoming.push(incoming::Request::Detach(handle, detach.closed))
+                    self.incoming.push(incoming::Request::Detach(handle, detach.closed));
                 }
                 Some(Route { handle, .. }) => {
-                    self.outgoing.push(outgoing::Request::Detach(handle, detach.closed))
+                    self.outgoing.push(outgoing::Request::Detach(handle, detach.closed));
                 }
                 // RabbitMQ tolerates a second detach.
                 None => {}

@@ -66,7 +66,7 @@ fn write_value(out: &mut BytesMut, value: &node::Value, width: Width) {
         Some(Kind::Boolean(flag)) => put::boolean(out, *flag),
         Some(Kind::Integer(long)) => match i32::try_from(*long) {
             Ok(int) if width == Width::Int => {
-                put::value(out, Value { code: 0x71, payload: &int.to_be_bytes() })
+                put::value(out, Value { code: 0x71, payload: &int.to_be_bytes() });
             }
             _ => put::value(out, Value { code: 0x81, payload: &long.to_be_bytes() }),
         },

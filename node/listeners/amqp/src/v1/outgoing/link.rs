@@ -68,7 +68,7 @@ impl OutgoingLink {
         self.ending.get_or_insert((is_closed, error));
         deliveries.window.abandon(&self.link);
         if let Some(id) = self.consumer() {
-            deliveries.tags.forget(id);
+            deliveries.tags.take_of(id, drop);
             streams.get_mut(id).into_iter().for_each(Consumer::release);
         }
     }
