@@ -1378,6 +1378,7 @@ type DeliveryBatch struct {
 	PublishedAtMs    uint64                 `protobuf:"varint,4,opt,name=published_at_ms,json=publishedAtMs,proto3" json:"published_at_ms,omitempty"`
 	Batch            *MessageBatch          `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
 	MaybeRedelivered bool                   `protobuf:"varint,6,opt,name=maybe_redelivered,json=maybeRedelivered,proto3" json:"maybe_redelivered,omitempty"`
+	Annotations      *Annotations           `protobuf:"bytes,7,opt,name=annotations,proto3" json:"annotations,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1451,6 +1452,13 @@ func (x *DeliveryBatch) GetMaybeRedelivered() bool {
 		return x.MaybeRedelivered
 	}
 	return false
+}
+
+func (x *DeliveryBatch) GetAnnotations() *Annotations {
+	if x != nil {
+		return x.Annotations
+	}
+	return nil
 }
 
 type SettleResult struct {
@@ -2193,6 +2201,9 @@ type StreamNack struct {
 	DelayMs       *uint32                `protobuf:"varint,2,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	Reject        bool                   `protobuf:"varint,3,opt,name=reject,proto3" json:"reject,omitempty"`
 	Error         string                 `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	Release       bool                   `protobuf:"varint,5,opt,name=release,proto3" json:"release,omitempty"`
+	Annotations   map[string][]byte      `protobuf:"bytes,6,rep,name=annotations,proto3" json:"annotations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Excused       bool                   `protobuf:"varint,7,opt,name=excused,proto3" json:"excused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2252,6 +2263,27 @@ func (x *StreamNack) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *StreamNack) GetRelease() bool {
+	if x != nil {
+		return x.Release
+	}
+	return false
+}
+
+func (x *StreamNack) GetAnnotations() map[string][]byte {
+	if x != nil {
+		return x.Annotations
+	}
+	return nil
+}
+
+func (x *StreamNack) GetExcused() bool {
+	if x != nil {
+		return x.Excused
+	}
+	return false
 }
 
 type StreamExtend struct {
@@ -2364,29 +2396,29 @@ func (x *GroupRun) GetSeekCount() uint32 {
 	return 0
 }
 
-type SettleFailure struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Offsets       *OffsetRange           `protobuf:"bytes,1,opt,name=offsets,proto3" json:"offsets,omitempty"`
-	Reason        Reason                 `protobuf:"varint,2,opt,name=reason,proto3,enum=skein.goclient.Reason" json:"reason,omitempty"`
-	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+type Annotations struct {
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Values             map[string][]byte      `protobuf:"bytes,1,rep,name=values,proto3" json:"values,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	ExcusedAttempts    uint32                 `protobuf:"varint,2,opt,name=excused_attempts,json=excusedAttempts,proto3" json:"excused_attempts,omitempty"`
+	LastExcusedAttempt uint32                 `protobuf:"varint,3,opt,name=last_excused_attempt,json=lastExcusedAttempt,proto3" json:"last_excused_attempt,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
-func (x *SettleFailure) Reset() {
-	*x = SettleFailure{}
+func (x *Annotations) Reset() {
+	*x = Annotations{}
 	mi := &file_skein_goclient_schema_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SettleFailure) String() string {
+func (x *Annotations) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SettleFailure) ProtoMessage() {}
+func (*Annotations) ProtoMessage() {}
 
-func (x *SettleFailure) ProtoReflect() protoreflect.Message {
+func (x *Annotations) ProtoReflect() protoreflect.Message {
 	mi := &file_skein_goclient_schema_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2398,8 +2430,67 @@ func (x *SettleFailure) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-func (*SettleFailure) Descriptor() ([]byte, []int) {
+func (*Annotations) Descriptor() ([]byte, []int) {
 	return file_skein_goclient_schema_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *Annotations) GetValues() map[string][]byte {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+func (x *Annotations) GetExcusedAttempts() uint32 {
+	if x != nil {
+		return x.ExcusedAttempts
+	}
+	return 0
+}
+
+func (x *Annotations) GetLastExcusedAttempt() uint32 {
+	if x != nil {
+		return x.LastExcusedAttempt
+	}
+	return 0
+}
+
+type SettleFailure struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Offsets       *OffsetRange           `protobuf:"bytes,1,opt,name=offsets,proto3" json:"offsets,omitempty"`
+	Reason        Reason                 `protobuf:"varint,2,opt,name=reason,proto3,enum=skein.goclient.Reason" json:"reason,omitempty"`
+	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SettleFailure) Reset() {
+	*x = SettleFailure{}
+	mi := &file_skein_goclient_schema_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SettleFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SettleFailure) ProtoMessage() {}
+
+func (x *SettleFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_skein_goclient_schema_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+func (*SettleFailure) Descriptor() ([]byte, []int) {
+	return file_skein_goclient_schema_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SettleFailure) GetOffsets() *OffsetRange {
@@ -2432,7 +2523,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_skein_goclient_schema_proto_msgTypes[33]
+	mi := &file_skein_goclient_schema_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2444,7 +2535,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_skein_goclient_schema_proto_msgTypes[33]
+	mi := &file_skein_goclient_schema_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2456,7 +2547,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 }
 
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_skein_goclient_schema_proto_rawDescGZIP(), []int{33}
+	return file_skein_goclient_schema_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Node) GetGrpcAddress() string {
@@ -2476,7 +2567,7 @@ type Returned struct {
 
 func (x *Returned) Reset() {
 	*x = Returned{}
-	mi := &file_skein_goclient_schema_proto_msgTypes[34]
+	mi := &file_skein_goclient_schema_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2488,7 +2579,7 @@ func (x *Returned) String() string {
 func (*Returned) ProtoMessage() {}
 
 func (x *Returned) ProtoReflect() protoreflect.Message {
-	mi := &file_skein_goclient_schema_proto_msgTypes[34]
+	mi := &file_skein_goclient_schema_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2500,7 +2591,7 @@ func (x *Returned) ProtoReflect() protoreflect.Message {
 }
 
 func (*Returned) Descriptor() ([]byte, []int) {
-	return file_skein_goclient_schema_proto_rawDescGZIP(), []int{34}
+	return file_skein_goclient_schema_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Returned) GetOffsets() *OffsetRange {
@@ -2598,14 +2689,15 @@ const file_skein_goclient_schema_proto_rawDesc = "" +
 	"\bgiven_up\x18\x05 \x03(\v2\x1b.skein.goclient.OffsetRangeR\agivenUp\x12\x1f\n" +
 	"\vconsumer_id\x18\x06 \x01(\x04R\n" +
 	"consumerId\x12*\n" +
-	"\x03run\x18\a \x01(\v2\x18.skein.goclient.GroupRunR\x03run\"\xeb\x01\n" +
+	"\x03run\x18\a \x01(\v2\x18.skein.goclient.GroupRunR\x03run\"\xaa\x02\n" +
 	"\rDeliveryBatch\x12!\n" +
 	"\ffirst_offset\x18\x01 \x01(\x04R\vfirstOffset\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x18\n" +
 	"\aattempt\x18\x03 \x01(\rR\aattempt\x12&\n" +
 	"\x0fpublished_at_ms\x18\x04 \x01(\x04R\rpublishedAtMs\x122\n" +
 	"\x05batch\x18\x05 \x01(\v2\x1c.skein.goclient.MessageBatchR\x05batch\x12+\n" +
-	"\x11maybe_redelivered\x18\x06 \x01(\bR\x10maybeRedelivered\"f\n" +
+	"\x11maybe_redelivered\x18\x06 \x01(\bR\x10maybeRedelivered\x12=\n" +
+	"\vannotations\x18\a \x01(\v2\x1b.skein.goclient.AnnotationsR\vannotations\"f\n" +
 	"\fSettleResult\x12\x1b\n" +
 	"\tsettle_id\x18\x01 \x01(\x04R\bsettleId\x129\n" +
 	"\bfailures\x18\x02 \x03(\v2\x1d.skein.goclient.SettleFailureR\bfailures\"\\\n" +
@@ -2676,13 +2768,19 @@ const file_skein_goclient_schema_proto_rawDesc = "" +
 	"\breturned\x18\x05 \x03(\v2\x18.skein.goclient.ReturnedR\breturned\"9\n" +
 	"\vOffsetRange\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\x9e\x01\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xe1\x02\n" +
 	"\n" +
 	"StreamNack\x125\n" +
 	"\aoffsets\x18\x01 \x01(\v2\x1b.skein.goclient.OffsetRangeR\aoffsets\x12\x1e\n" +
 	"\bdelay_ms\x18\x02 \x01(\rH\x00R\adelayMs\x88\x01\x01\x12\x16\n" +
 	"\x06reject\x18\x03 \x01(\bR\x06reject\x12\x14\n" +
-	"\x05error\x18\x04 \x01(\tR\x05errorB\v\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\x12\x18\n" +
+	"\arelease\x18\x05 \x01(\bR\arelease\x12M\n" +
+	"\vannotations\x18\x06 \x03(\v2+.skein.goclient.StreamNack.AnnotationsEntryR\vannotations\x12\x18\n" +
+	"\aexcused\x18\a \x01(\bR\aexcused\x1a>\n" +
+	"\x10AnnotationsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01B\v\n" +
 	"\t_delay_ms\"`\n" +
 	"\fStreamExtend\x125\n" +
 	"\aoffsets\x18\x01 \x01(\v2\x1b.skein.goclient.OffsetRangeR\aoffsets\x12\x19\n" +
@@ -2691,7 +2789,14 @@ const file_skein_goclient_schema_proto_rawDesc = "" +
 	"\bqueue_id\x18\x01 \x01(\x04R\aqueueId\x12\x19\n" +
 	"\bgroup_id\x18\x02 \x01(\rR\agroupId\x12\x1d\n" +
 	"\n" +
-	"seek_count\x18\x03 \x01(\rR\tseekCount\"\x90\x01\n" +
+	"seek_count\x18\x03 \x01(\rR\tseekCount\"\xe6\x01\n" +
+	"\vAnnotations\x12?\n" +
+	"\x06values\x18\x01 \x03(\v2'.skein.goclient.Annotations.ValuesEntryR\x06values\x12)\n" +
+	"\x10excused_attempts\x18\x02 \x01(\rR\x0fexcusedAttempts\x120\n" +
+	"\x14last_excused_attempt\x18\x03 \x01(\rR\x12lastExcusedAttempt\x1a9\n" +
+	"\vValuesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\x90\x01\n" +
 	"\rSettleFailure\x125\n" +
 	"\aoffsets\x18\x01 \x01(\v2\x1b.skein.goclient.OffsetRangeR\aoffsets\x12.\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x16.skein.goclient.ReasonR\x06reason\x12\x18\n" +
@@ -2799,7 +2904,7 @@ func file_skein_goclient_schema_proto_rawDescGZIP() []byte {
 }
 
 var file_skein_goclient_schema_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_skein_goclient_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_skein_goclient_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_skein_goclient_schema_proto_goTypes = []any{
 	(Retention)(0),             // 0: skein.goclient.Retention
 	(Reason)(0),                // 1: skein.goclient.Reason
@@ -2835,10 +2940,13 @@ var file_skein_goclient_schema_proto_goTypes = []any{
 	(*StreamNack)(nil),         // 31: skein.goclient.StreamNack
 	(*StreamExtend)(nil),       // 32: skein.goclient.StreamExtend
 	(*GroupRun)(nil),           // 33: skein.goclient.GroupRun
-	(*SettleFailure)(nil),      // 34: skein.goclient.SettleFailure
-	(*Node)(nil),               // 35: skein.goclient.Node
-	(*Returned)(nil),           // 36: skein.goclient.Returned
-	nil,                        // 37: skein.goclient.Message.HeadersEntry
+	(*Annotations)(nil),        // 34: skein.goclient.Annotations
+	(*SettleFailure)(nil),      // 35: skein.goclient.SettleFailure
+	(*Node)(nil),               // 36: skein.goclient.Node
+	(*Returned)(nil),           // 37: skein.goclient.Returned
+	nil,                        // 38: skein.goclient.Message.HeadersEntry
+	nil,                        // 39: skein.goclient.StreamNack.AnnotationsEntry
+	nil,                        // 40: skein.goclient.Annotations.ValuesEntry
 }
 var file_skein_goclient_schema_proto_depIdxs = []int32{
 	13, // 0: skein.goclient.SendRequest.batch:type_name -> skein.goclient.MessageBatch
@@ -2867,27 +2975,30 @@ var file_skein_goclient_schema_proto_depIdxs = []int32{
 	30, // 23: skein.goclient.Subscribed.given_up:type_name -> skein.goclient.OffsetRange
 	33, // 24: skein.goclient.Subscribed.run:type_name -> skein.goclient.GroupRun
 	13, // 25: skein.goclient.DeliveryBatch.batch:type_name -> skein.goclient.MessageBatch
-	34, // 26: skein.goclient.SettleResult.failures:type_name -> skein.goclient.SettleFailure
-	13, // 27: skein.goclient.TransactionBatch.batch:type_name -> skein.goclient.MessageBatch
-	33, // 28: skein.goclient.TransactionAcks.run:type_name -> skein.goclient.GroupRun
-	30, // 29: skein.goclient.TransactionAcks.ranges:type_name -> skein.goclient.OffsetRange
-	35, // 30: skein.goclient.Topology.nodes:type_name -> skein.goclient.Node
-	0,  // 31: skein.goclient.QueueSettings.retention:type_name -> skein.goclient.Retention
-	25, // 32: skein.goclient.Queue.settings:type_name -> skein.goclient.QueueSettings
-	37, // 33: skein.goclient.Message.headers:type_name -> skein.goclient.Message.HeadersEntry
-	30, // 34: skein.goclient.Resume.held:type_name -> skein.goclient.OffsetRange
-	33, // 35: skein.goclient.Resume.run:type_name -> skein.goclient.GroupRun
-	36, // 36: skein.goclient.Resume.returned:type_name -> skein.goclient.Returned
-	30, // 37: skein.goclient.StreamNack.offsets:type_name -> skein.goclient.OffsetRange
-	30, // 38: skein.goclient.StreamExtend.offsets:type_name -> skein.goclient.OffsetRange
-	30, // 39: skein.goclient.SettleFailure.offsets:type_name -> skein.goclient.OffsetRange
-	1,  // 40: skein.goclient.SettleFailure.reason:type_name -> skein.goclient.Reason
-	30, // 41: skein.goclient.Returned.offsets:type_name -> skein.goclient.OffsetRange
-	42, // [42:42] is the sub-list for method output_type
-	42, // [42:42] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	34, // 26: skein.goclient.DeliveryBatch.annotations:type_name -> skein.goclient.Annotations
+	35, // 27: skein.goclient.SettleResult.failures:type_name -> skein.goclient.SettleFailure
+	13, // 28: skein.goclient.TransactionBatch.batch:type_name -> skein.goclient.MessageBatch
+	33, // 29: skein.goclient.TransactionAcks.run:type_name -> skein.goclient.GroupRun
+	30, // 30: skein.goclient.TransactionAcks.ranges:type_name -> skein.goclient.OffsetRange
+	36, // 31: skein.goclient.Topology.nodes:type_name -> skein.goclient.Node
+	0,  // 32: skein.goclient.QueueSettings.retention:type_name -> skein.goclient.Retention
+	25, // 33: skein.goclient.Queue.settings:type_name -> skein.goclient.QueueSettings
+	38, // 34: skein.goclient.Message.headers:type_name -> skein.goclient.Message.HeadersEntry
+	30, // 35: skein.goclient.Resume.held:type_name -> skein.goclient.OffsetRange
+	33, // 36: skein.goclient.Resume.run:type_name -> skein.goclient.GroupRun
+	37, // 37: skein.goclient.Resume.returned:type_name -> skein.goclient.Returned
+	30, // 38: skein.goclient.StreamNack.offsets:type_name -> skein.goclient.OffsetRange
+	39, // 39: skein.goclient.StreamNack.annotations:type_name -> skein.goclient.StreamNack.AnnotationsEntry
+	30, // 40: skein.goclient.StreamExtend.offsets:type_name -> skein.goclient.OffsetRange
+	40, // 41: skein.goclient.Annotations.values:type_name -> skein.goclient.Annotations.ValuesEntry
+	30, // 42: skein.goclient.SettleFailure.offsets:type_name -> skein.goclient.OffsetRange
+	1,  // 43: skein.goclient.SettleFailure.reason:type_name -> skein.goclient.Reason
+	30, // 44: skein.goclient.Returned.offsets:type_name -> skein.goclient.OffsetRange
+	45, // [45:45] is the sub-list for method output_type
+	45, // [45:45] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_skein_goclient_schema_proto_init() }
@@ -2908,7 +3019,7 @@ func file_skein_goclient_schema_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_skein_goclient_schema_proto_rawDesc), len(file_skein_goclient_schema_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   36,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

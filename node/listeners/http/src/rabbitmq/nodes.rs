@@ -159,9 +159,9 @@ pub(super) async fn check(caller: &Caller<'_>, check: &[&str]) -> Result<Value, 
         ["node-is-quorum-critical"] => why_critical(&topology(caller).await?),
         ["port-listener", port] => no_listener(listeners.iter().any(|(_, at)| port.parse() == Ok(at.port()))),
         ["protocol-listener", protocols] => no_listener(protocols.to_lowercase().split(',').all(|asked| {
-            listeners
-                .iter()
-                .any(|(name, _)| *name == asked.replace(['-', '.', '_'], "").trim_end_matches("091"))
+            listeners.iter().any(|(name, _)| {
+                *name == asked.replace(['-', '.', '_'], "").trim_end_matches("091").trim_end_matches("10")
+            })
         })),
         _ => return Err(Refusal::not_found()),
     })
