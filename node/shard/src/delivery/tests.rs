@@ -502,7 +502,11 @@ async fn annotations_come_with_their_message_and_a_full_group_takes_only_those_o
         let values = [("a".to_owned(), vec![0_u8; 4_000].into())].into();
         leader.delivery.annotate(id, vec![Annotate { range, values, is_excused: false, is_rejected }])
     };
-    assert_eq!(annotate(range(1, 220), false).await, Ok(()));
+    // In steps, since this log takes only small entries.
+    for first in (1..=220).step_by(10) {
+        assert_eq!(annotate(range(first, 10), false).await, Ok(()));
+        leader.counts().await;
+    }
     assert_eq!(annotate(range(221, 10), false).await, Err(AnnotateError::GroupFull));
 
     leader.release(&consumer, range(0, 3)).await;

@@ -28,7 +28,7 @@ impl<'a> Converted<'a> {
     pub(super) fn new(properties: Properties<'a>, body: &'a [u8]) -> Self {
         let is_body_encoded = properties.kind == Some(ENCODED_BODY)
             && Sections::parse(body).is_ok_and(|sections| sections.first >= DATA);
-        let kind = properties.kind.filter(|_| !is_body_encoded).map(|kind| (TYPE, (b'S', Field::Text(kind))));
+        let kind = properties.kind.map(|kind| (TYPE, (b'S', Field::Text(kind))));
         let headers = named(properties.headers.unwrap_or_default())
             .map(|(name, value)| (if name == "CC" && value.0 == b'A' { CC } else { name }, value));
         Self { properties, headers: distinct(kind.into_iter().chain(headers)), body, is_body_encoded }

@@ -39,7 +39,7 @@ pub(super) fn properties(sections: &Sections<'_>) -> Vec<u8> {
         content_type: short(content_type.text()),
         content_encoding: short(encoding.text()),
         headers: Table::parse(&headers).filter(|_| !headers.is_empty()),
-        delivery_mode: Some(if durable.boolean() == Some(true) { 2 } else { 1 }),
+        delivery_mode: durable.boolean().map(|is_durable| if is_durable { 2 } else { 1 }),
         priority: priority.unsigned().and_then(|priority| priority.try_into().ok()),
         correlation_id: short(correlation_id.as_deref()),
         reply_to: short(reply_to.as_deref()),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use skein_amqp::{
     Code, Exception, arguments,
     types::{AMQPValue, FieldTable},
@@ -125,6 +126,8 @@ pub(crate) fn filter(given: Option<Kind>, matches_unfiltered: bool) -> Option<Fi
         one => vec![equals(one)?],
     };
     if matches_unfiltered {
+        // A null value is an empty header.
+        filters.push(equals(Some(Kind::Text(Bytes::new())))?);
         filters.push(of(Test::Not(Box::new(of(Test::HeaderExists(FILTER_VALUE.into()))))));
     }
     Some(of(Test::Any(FilterList { filters })))
