@@ -66,7 +66,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     pub async fn log_in(&mut self, mechanism: &str, response: &[u8]) -> Result<SaslCode> {
         self.exchange_headers(SASL_HEADER).await?;
         let offer = self.next_frame().await?.body;
-        ensure!(matches!(offer, Body::SaslMechanisms(_)), "no mechanisms: {offer:?}");
+        let Body::SaslMechanisms(offer) = offer else { bail!("no mechanisms: {offer:?}") };
+        ensure!(offer.sasl_server_mechanisms.contains(&mechanism.into()), "{mechanism} is not offered");
         let initial_response = Some(response.to_vec().into());
         frame::encode_sasl(
             &mut self.output,

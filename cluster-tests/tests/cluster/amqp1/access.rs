@@ -60,6 +60,11 @@ async fn logins_are_checked_and_listed(cluster: &Cluster) -> Result<()> {
     ended(connect(cluster).await, r#"the broker's protocol header is b"AMQP\x02"#)?;
     ended(log_in(cluster, Some("wrong"), "shop").await, "SASL code Auth")?;
     ended(log_in(cluster, None, "/").await, "close with amqp:unauthorized-access")?;
+    let (address, security) = (cluster.amqp_address(1)?, cluster.security().context("it is open")?);
+    let connector = security.connector(Some(&security.client_identity("no-user")?))?;
+    let mut stranger =
+        Peer::new(Box::new(connector.connect(&address.ip().to_string(), address.port()).await?));
+    ended(stranger.log_in("EXTERNAL", b"").await, "EXTERNAL is not offered")?;
     manage(client, "PUT /queues/orders", map(&[]), "201").await?;
     client.attach(&sender(SENDER, "orders")).await?;
     let from = |user| encode(&[properties(&[(USER, binary(user))]), data("a")]);

@@ -113,9 +113,9 @@ impl Handshake {
         service.map(|service| service.map_err(|error| Exception::new(Code::ConnectionForced, error)))
     }
 
-    /// Returns the names of the SASL mechanisms for this client, separated by spaces.
-    pub(super) fn mechanisms(&self) -> String {
-        sasl::mechanisms(self.listener.logins, self.info.client_certificate.as_ref())
+    /// Returns the names of the SASL mechanisms for a client with or without a certificate, separated by spaces.
+    pub(super) fn mechanisms(&self, certificate: Option<&Arc<str>>) -> String {
+        sasl::mechanisms(self.listener.logins, certificate)
     }
 
     /// Checks a SASL response. [`Code::ConnectionForced`] says nothing about the credentials, and is worth a retry.

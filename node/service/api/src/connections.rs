@@ -1,6 +1,6 @@
 //! Logins and connections, which no protocol owns.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::{
     FutureExt as _,
@@ -73,6 +73,12 @@ impl Service {
         admits_guest: bool,
     ) -> Result<RequestContext, Error> {
         self.parts.guard.authenticate_named(context, credentials, admits_guest).await
+    }
+
+    /// Whether a client certificate stands for a user that this node knows.
+    #[doc(hidden)]
+    pub fn has_user_for(&self, certificate: &Arc<str>) -> bool {
+        self.parts.guard.has_user_for(certificate)
     }
 
     /// Begins a SCRAM exchange. The client's answer is then passed to [`Self::authenticate`].

@@ -106,7 +106,7 @@ impl Negotiation {
             version_major: 0,
             version_minor: 9,
             server_properties: server_properties(&config.product, &config.version),
-            mechanisms: self.handshake.mechanisms().into(),
+            mechanisms: self.handshake.mechanisms(self.handshake.info.client_certificate.as_ref()).into(),
             locales: "en_US".into(),
         }));
         let Method::StartOk(start) = self.next_method().await? else { return Err(unexpected("starting")) };

@@ -104,7 +104,10 @@ async fn run(
 }
 
 async fn log_in(handshake: &mut Handshake) -> Result<Login, Failure> {
-    let names = handshake.mechanisms();
+    let service = handshake.service().await;
+    // Clients choose EXTERNAL whenever it is offered, even if they have a password.
+    let has_user = |name: &&_| service.as_ref().map_or(true, |service| service.has_user_for(name));
+    let names = handshake.mechanisms(handshake.info.client_certificate.as_ref().filter(has_user));
     let sasl_server_mechanisms =
         names.split(' ').filter(|name| *name != "AMQPLAIN").map(Symbol::from).collect();
     handshake
@@ -114,8 +117,9 @@ async fn log_in(handshake: &mut Handshake) -> Result<Login, Failure> {
     let Body::SaslInit(init) = next_body(handshake).await? else {
         return Err(Exception::new(Code::UnexpectedFrame, "expected sasl-init").into());
     };
-    let service = handshake.service().await?;
-    Ok(handshake.log_in(service, init.mechanism.as_str(), &init.initial_response.unwrap_or_default()).await?)
+    Ok(handshake
+        .log_in(service?, init.mechanism.as_str(), &init.initial_response.unwrap_or_default())
+        .await?)
 }
 
 async fn next_body(handshake: &mut Handshake) -> Result<Body, Failure> {

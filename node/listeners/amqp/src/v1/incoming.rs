@@ -279,12 +279,11 @@ impl IncomingLinks {
     /// Refuses a message instead of waiting for disk space. The connection would soon be left unread, and with it the
     /// settlements that free the space.
     async fn wait_for_room(&mut self, message: &mut Message) -> Result<(), Error> {
-        while !self.publisher.has_room() {
-            if message.delivery_id.is_some() && self.context.service.amqp().is_short_of_disk() {
+        while !self.publisher.has_room() && matches!(message.content, Content::Whole(_)) {
+            if self.context.service.amqp().is_short_of_disk() {
                 let error =
                     Error::new(Condition::RESOURCE_LIMIT_EXCEEDED, "low on disk; publish it again later");
                 message.content = Content::Refused(Box::new(error));
-                break;
             } else if let Ok(outcomes) = time::timeout(PRESSURE_PERIOD, self.publisher.wait()).await {
                 self.answer(outcomes)?;
             }

@@ -201,6 +201,13 @@ impl Guard {
         Ok(context)
     }
 
+    /// Whether a client certificate stands for a user that this node knows.
+    pub fn has_user_for(&self, certificate: &Arc<str>) -> bool {
+        let credentials = Credentials::Certificate(Arc::clone(certificate));
+        let by_rule = self.authenticator.certificate_rule(&credentials).map(|rule| rule.user.as_str());
+        by_rule.or(credentials.claimed_user()).is_some_and(|name| self.access().user(name).is_some())
+    }
+
     /// Begins a SCRAM exchange, with a password that may have been set through another node a moment ago.
     pub async fn challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
         let access = self.view.catch_up().await.unwrap_or_else(|_| self.view.current());

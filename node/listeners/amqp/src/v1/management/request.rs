@@ -1,7 +1,7 @@
 //! Reads a management request.
 
 use percent_encoding::percent_decode_str;
-use skein_amqp1::{Condition, Error, message::Sections, value::Value};
+use skein_amqp1::{Condition, Error, value::Value};
 
 use super::response::Failure;
 
@@ -34,17 +34,24 @@ impl<'a> Request<'a> {
             let description = format!("a management request may have at most {BYTES_MAX} bytes");
             return Err(Error::new(Condition::RESOURCE_LIMIT_EXCEEDED, description));
         }
-        let sections = Sections::parse(payload)?;
-        let [id, _user, to, subject, reply_to] = sections.properties.fields().unwrap_or_default();
+        // In any order: RabbitMQ's Python library sends an empty body first.
+        let (mut rest, mut properties, mut body) = (payload, Value::default(), Value::default());
+        while !rest.is_empty() {
+            let section = Value::take(&mut rest).and_then(Value::described);
+            let (kind, value) =
+                section.ok_or_else(|| Error::new(Condition::DECODE_ERROR, "a section is malformed"))?;
+            if kind.is_descriptor(0x73, "amqp:properties:list") {
+                properties = value;
+            } else if kind.is_descriptor(0x77, "amqp:amqp-value:*") {
+                body = value;
+            }
+        }
+        let [id, _user, to, subject, reply_to] = properties.fields().unwrap_or_default();
         let (Some(target), Some(method), Some("$me")) = (to.text(), subject.text(), reply_to.text()) else {
             let description =
                 "a management request needs the properties to and subject, and the reply-to '$me'";
             return Err(Error::new(Condition::INVALID_FIELD, description));
         };
-        let mut rest = sections.body;
-        let section = Value::take(&mut rest).and_then(Value::described);
-        let (_, body) =
-            section.filter(|(kind, _)| kind.is_descriptor(0x77, "amqp:amqp-value:*")).unwrap_or_default();
         if body.count_values().is_none_or(|count| count > VALUES_MAX) {
             let description =
                 format!("the request's body is malformed, or has more than {VALUES_MAX} values");
@@ -102,6 +109,13 @@ pub(super) fn unescape(part: &str) -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_body_may_precede_the_properties() {
+        let payload = b"\0Sw\x41\0Ss\xc0\x10\x05@@\xa1\x01/\xa1\x03GET\xa1\x03$me";
+        let Request { method, target, body, .. } = Request::parse(payload).unwrap();
+        assert_eq!((method, target, body.boolean()), ("GET", "/", Some(true)));
+    }
 
     #[test]
     fn absent_fields_have_defaults_and_unknown_or_mistyped_ones_are_refused() {
