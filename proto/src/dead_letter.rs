@@ -30,8 +30,12 @@ pub const HEADER_DAMAGED: &str = "skein-dead-letter-damaged";
 /// The last error that a consumer has reported for the message. Missing or empty if there is none.
 pub const HEADER_ERROR: &str = "skein-dead-letter-error";
 
-/// The encoded `Annotations` that consumers have added to the message, if any.
+/// The encoded `Annotations` that consumers have added to the message, if any, in Base64.
 pub const HEADER_ANNOTATIONS: &str = "skein-dead-letter-annotations";
+
+/// The longest value of [`HEADER_ANNOTATIONS`], which may hold those of several queues.
+#[doc(hidden)]
+pub const HEADER_ANNOTATIONS_BYTES_MAX: usize = 3 * crate::limits::ANNOTATIONS_BYTES_MAX;
 
 /// All headers of a dead letter, except [`HEADER_ERROR`] and [`HEADER_ANNOTATIONS`].
 pub const HEADERS: [&str; 8] = [

@@ -60,7 +60,7 @@ const STEP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// protobuf puts around them; and the headers from an earlier origin, each no longer than a name; two errors; and
 /// the annotations.
 const ORIGIN_BYTES_MAX: usize = 1_024
-    + (annotations::HEADER_BYTES_MAX + 64)
+    + (dead_letter::HEADER_ANNOTATIONS_BYTES_MAX + 64)
     + 2 * (limits::ERROR_BYTES_MAX + 64)
     + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
 

@@ -43,7 +43,7 @@ use skein_node_env::{
     clock::{Clock, millis},
     random::Random,
     tasks,
-    telemetry::TRACES,
+    telemetry::{LogLimit, TRACES},
 };
 use skein_node_raft::RaftGroup;
 use skein_proto::ids::{Offset, QueueId};
@@ -139,7 +139,7 @@ pub(super) struct Deliverer {
     settling: VecDeque<BoxFuture<'static, OrderedStep>>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
     resuming: BTreeSet<ConsumerId>,
-    annotating: Vec<annotate::ReservedRoom>,
+    annotations_log: LogLimit,
     /// Told of groups whose dead letters wait to be moved.
     dead_letters: mpsc::UnboundedSender<GroupKey>,
     /// When to check queues for messages past retention, by the steady clock; `None` while no queue ages.
@@ -181,7 +181,7 @@ pub(super) fn start(
         departures: Departures::new(),
         settling: VecDeque::new(),
         resuming: BTreeSet::new(),
-        annotating: Vec::new(),
+        annotations_log: LogLimit::default(),
         dead_letters,
         next_trim_ms: Some(0),
         idle: IdleQueues::default(),
@@ -451,7 +451,6 @@ impl Deliverer {
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
             }
-            Request::Annotate { id, nacks, reply } => _ = reply.send(self.annotate(id, &nacks).await),
             Request::Settle { key, items, errors, releases, reply } => {
                 self.settle(key, items, errors, releases, reply).await;
             }

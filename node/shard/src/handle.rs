@@ -14,7 +14,6 @@ use skein_proto::ids::{Offset, QueueId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    annotations::{Annotate, AnnotateError},
     group_updates::GroupUpdates,
     outbox::{DeliveryOutbox, OutboxItem},
     questions::{Answer, ReadyCounts, ReadyError, RetireIf},
@@ -372,11 +371,6 @@ pub(super) enum Request {
         releases: Vec<(ConsumerId, OffsetRange)>,
         reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
     },
-    Annotate {
-        id: ConsumerId,
-        nacks: Vec<Annotate>,
-        reply: oneshot::Sender<Result<(), AnnotateError>>,
-    },
     Counts {
         key: GroupKey,
         reply: oneshot::Sender<GroupCounts>,
@@ -623,17 +617,6 @@ impl DeliveryHandle {
         items: Vec<SettleItem>,
     ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + 'static {
         self.settle_with(key, items, ReportedErrors::default(), Vec::new()).await
-    }
-
-    /// Annotates messages that a consumer is about to return. That settlement tells whether both were replicated.
-    ///
-    /// # Errors
-    /// If there is no room for the annotations. None are kept then.
-    #[doc(hidden)]
-    pub async fn annotate(&self, consumer: ConsumerId, nacks: Vec<Annotate>) -> Result<(), AnnotateError> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Annotate { id: consumer, nacks, reply }).await;
-        answer.await.unwrap_or(Ok(()))
     }
 
     /// Like [`DeliveryHandle::settle_later`], with the errors of returned messages, and with messages that return at

@@ -38,7 +38,7 @@ mod tracked_group;
 mod unacked;
 
 #[doc(hidden)]
-pub use annotations::{Annotate, AnnotateError};
+pub use annotations::Annotate;
 pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
 #[doc(hidden)]

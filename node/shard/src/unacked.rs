@@ -9,6 +9,8 @@ use skein_node_core::{
 };
 use skein_proto::{ids::Offset, limits::ERROR_BYTES_MAX};
 
+use super::annotations::Annotate;
+
 /// A message that a group has neither acked nor given up.
 #[derive(Debug, Clone)]
 pub struct UnackedMessage {
@@ -40,6 +42,8 @@ pub enum Resolution {
 /// The errors in one settlement, as far as a group could keep them.
 #[derive(Debug, Default)]
 pub struct ReportedErrors {
+    /// The annotations, which are replicated with the errors.
+    pub annotations: Vec<Annotate>,
     pub(super) by_offset: BTreeMap<Offset, String>,
     cost: usize,
 }

@@ -248,7 +248,10 @@ impl<'a> Outgoing<'a> {
         properties.to_vec()
     }
 
-    fn delivered_body(&self) -> Cow<'a, [u8]> {
+    /// Returns the body as AMQP 0-9-1 consumers get it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn delivered_body(&self) -> Cow<'a, [u8]> {
         let body = self.body();
         let head = self.amqp1_sections().and_then(|sections| value_body::head_of(sections, body.len()));
         head.map_or(Cow::Borrowed(body), |head| [head, body].concat().into())

@@ -7,13 +7,13 @@ use skein_amqp1::{
 };
 use skein_cluster_tests::{
     amqp1::{Delivery, frames::RELEASED},
-    cluster::{Cluster, Setup},
+    cluster::Setup,
     scenario,
 };
 
 use super::steps::*;
 
-fn annotate(is_failed: bool, name: &str, value: Value) -> DeliveryState {
+pub(super) fn annotate(is_failed: bool, name: &str, value: Value) -> DeliveryState {
     let message_annotations = Some(std::iter::once((name.into(), value)).collect());
     DeliveryState::Modified(Modified {
         delivery_failed: Some(is_failed),
@@ -28,7 +28,11 @@ fn counts(delivery: &Delivery) -> (u64, Option<i64>, Option<i64>) {
     (delivery.delivery_count(), number("x-delivery-count"), number("x-opt-retries"))
 }
 
-async fn give_back(client: &mut Peer, delivery: &Delivery, state: DeliveryState) -> Result<Delivery> {
+pub(super) async fn give_back(
+    client: &mut Peer,
+    delivery: &Delivery,
+    state: DeliveryState,
+) -> Result<Delivery> {
     client.settle(delivery.id, state);
     take(client).await
 }
@@ -61,20 +65,24 @@ async fn annotations_and_counts_outlive_the_leader_and_reach_the_dead_letter() {
         let letter = take(dead).await?;
         ensure!(counts(&letter) == (1, None, Some(8)) && letter.message.ends_with(UNUSUAL), "{letter:?}");
         ensure!(entry(&letter, ANNOTATIONS, "x-opt-why") == Some("busy"), "{letter:?}");
-        parts!(cluster, excess_annotations_close_the_connection_and_lose_no_message);
+
+        // An oversized discard takes effect, and keeps its small annotation.
+        fill(client, "a").await?;
+        let id = take(client).await?.id;
+        let values = [
+            ("x-a-trace".into(), Value::String("x".repeat(5_000))),
+            ("x-opt-retries".into(), Value::Long(9)),
+        ];
+        let message_annotations = Some(values.into_iter().collect());
+        let discard = Modified { delivery_failed: None, undeliverable_here: Some(true), message_annotations };
+        client.settle(id, DeliveryState::Modified(discard));
+        drains(client, 1, "").await?;
+        let letter = take(dead).await?;
+        ensure!(
+            counts(&letter).2 == Some(9) && entry(&letter, ANNOTATIONS, "x-a-trace").is_none(),
+            "{letter:?}"
+        );
         Ok(())
     })
     .await;
-}
-
-async fn excess_annotations_close_the_connection_and_lose_no_message(cluster: &Cluster) -> Result<()> {
-    let (client, text) = (&mut linked(cluster, "classic", &[]).await?, "x".repeat(3_000));
-    fill(client, "a").await?;
-    let first = take(client).await?;
-    let second = give_back(client, &first, annotate(false, "x-a", text.as_str().into())).await?;
-    let refused = give_back(client, &second, annotate(false, "x-b", text.as_str().into())).await;
-    ended(refused, "close with amqp:connection:forced")?;
-    let again = take(&mut receiving(cluster, "classic").await?).await?;
-    ensure!(["x-a", "x-b"].map(|name| entry(&again, ANNOTATIONS, name)) == [Some(text.as_str()), None]);
-    Ok(())
 }

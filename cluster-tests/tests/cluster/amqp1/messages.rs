@@ -20,7 +20,10 @@ use skein_cluster_tests::{
     kafka, scenario,
 };
 
-use super::steps::*;
+use super::{
+    annotations::{annotate, give_back},
+    steps::*,
+};
 use crate::command_line::says;
 
 const MESSAGE_BYTES_MAX: usize = 3 << 20;
@@ -51,12 +54,16 @@ async fn sections_survive_a_backup(cluster: &Cluster) -> Result<()> {
     for bare in bare {
         store(client, [&annotations[..], bare].concat().into()).await?;
     }
+    let first = take(client).await?;
+    let again = give_back(client, &first, annotate(false, "x-why", "busy".into())).await?;
+    client.settle(again.id, frames::RELEASED);
     let file = cluster.dir().join("saved.skein");
     says(cluster, &format!("backup {}", file.display()), true, &[]).await?;
     says(cluster, &format!("restore {} --queue saved --as restored", file.display()), true, &[]).await?;
     for reader in [client, &mut receiving(cluster, "restored").await?] {
         for bare in bare {
             let read = take(reader).await?;
+            ensure!(entry(&read, ANNOTATIONS, "x-why") == (bare == UNUSUAL).then_some("busy"), "{read:?}");
             ensure!(
                 read.message.ends_with(bare) && entry(&read, ANNOTATIONS, "x-own") == Some("kept"),
                 "{read:?}"

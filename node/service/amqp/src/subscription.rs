@@ -31,7 +31,7 @@ pub use self::{
     backlog::{DeliveryBacklog, History, offsets_of},
     nack::Nack,
 };
-use self::{mailbox::Mailbox, polls::Polls};
+use self::{mailbox::Mailbox, nack::NackBudget, polls::Polls};
 use crate::AmqpService;
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
@@ -117,6 +117,7 @@ pub struct AmqpSubscription {
     contested_below: Offset,
     /// `None` is an ack.
     unsent: Vec<(OffsetRange, Option<Nack>)>,
+    nack_budget: NackBudget,
     sent_settlements: u64,
     answered_settlements: u64,
     /// The last settlement that had more than acks.
@@ -161,6 +162,7 @@ impl AmqpSubscription {
         let (service, request) = (service.clone(), Arc::clone(context));
         let has_group = as_stream.is_none();
         let uses_credit = has_group && !subscribe.polls;
+        let nack_budget = NackBudget::new(context.namespace.to_string(), subscribe.queue.clone());
         let opening = async move {
             match as_stream {
                 Some(options) => service.consume_stream(&request, subscribe, options, requests).await,
@@ -176,6 +178,7 @@ impl AmqpSubscription {
             received_end: Offset::ZERO,
             contested_below: Offset::ZERO,
             unsent: Vec::new(),
+            nack_budget,
             sent_settlements: 0,
             answered_settlements: 0,
             last_return: 0,
@@ -292,14 +295,11 @@ impl AmqpSubscription {
     }
 
     /// Like [`Self::settle`], for any way to return messages.
-    pub fn nack(&mut self, offsets: OffsetRange, nack: Nack) {
-        let is_large = !nack.error.is_empty() || !nack.annotations.is_empty();
-        if !nack.annotations.is_empty() {
-            // The leader may refuse them, and with them the whole settlement.
-            self.send_settlements();
-        }
+    pub fn nack(&mut self, offsets: OffsetRange, mut nack: Nack) {
+        let is_large = self.has_group
+            && self.nack_budget.admit(&mut nack, self.sent_settlements, self.answered_settlements);
         self.note_settlement(offsets, Some(nack));
-        if is_large {
+        if is_large || !self.has_group {
             // Many of these together could exceed the size limit of a request.
             self.send_settlements();
         }

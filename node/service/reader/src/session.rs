@@ -29,8 +29,8 @@ use super::{
     sender::{DeliverySender, OrderedRequest, stalled_after, updates_of},
     subscriptions::Subscriptions,
     wire::{
-        CREDIT_DEFAULT, annotations, check_credit, claim, range_requests, ranges, releases, reported_errors,
-        run_request, settle_items,
+        CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, releases, reported_errors, run_request,
+        settle_items,
     },
 };
 
@@ -172,12 +172,9 @@ impl RequestReceiver {
                     if !releases.is_empty() {
                         self.require_amqp1_level("a nack with `release`").await?;
                     }
-                    let annotated = annotations(&settle.nacks);
                     let items = settle_items(self.consumer, settle)?;
-                    if !annotated.is_empty() {
+                    if !reported.annotations.is_empty() {
                         self.require_amqp1_level("a nack with `annotations` or `excused`").await?;
-                        let kept = Box::pin(self.delivery.annotate(self.consumer, annotated)).await;
-                        kept.map_err(|error| errors::invalid_setting(error.to_string()))?;
                     }
                     let outcome = self.delivery.settle_with(self.key, items, reported, releases).await;
                     self.settling.push(Box::pin(async move { Ok((settle_id, outcome.await)) }));

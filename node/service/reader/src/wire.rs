@@ -52,25 +52,18 @@ pub(super) fn releases(
     nacks.iter().filter(|nack| nack.release).map(release).collect()
 }
 
-pub(super) fn annotations(nacks: &[StreamNack]) -> Vec<Annotate> {
-    let annotate = |nack: &StreamNack| {
-        let RangeRequest { first, count } = nack.offsets.unwrap_or_default();
-        let is_excused = nack.excused && !nack.release;
-        (is_excused || !nack.annotations.is_empty()).then(|| Annotate {
-            range: OffsetRange::new(Offset::new(first), count.into()),
-            values: nack.annotations.clone(),
-            is_excused,
-            is_rejected: nack.reject,
-        })
-    };
-    nacks.iter().filter_map(annotate).collect()
-}
-
 pub(super) fn reported_errors(settle: &StreamSettle) -> ReportedErrors {
     let mut errors = ReportedErrors::default();
     for nack in &settle.nacks {
         let RangeRequest { first, count } = nack.offsets.unwrap_or_default();
-        errors.add(OffsetRange::new(Offset::new(first), count.into()), &nack.error);
+        let range = OffsetRange::new(Offset::new(first), count.into());
+        errors.add(range, &nack.error);
+        let is_excused = nack.excused && !nack.release;
+        if is_excused || !nack.annotations.is_empty() {
+            let values = Annotate::fitting(&nack.annotations);
+            let is_cut = values.len() < nack.annotations.len();
+            errors.annotations.push(Annotate { range, values, is_cut, is_excused, is_rejected: nack.reject });
+        }
     }
     errors
 }

@@ -53,8 +53,8 @@ impl Deliverer {
             let _ = reply.send(Ok(unsettled));
             return;
         }
-        if !errors.by_offset.is_empty() {
-            Box::pin(self.replicate_errors(key, errors.by_offset, &ended.returns)).await;
+        if !errors.by_offset.is_empty() || !errors.annotations.is_empty() {
+            Box::pin(self.replicate_errors(key, errors, &ended.returns)).await;
         }
         if is_planted(Bug::AckAnsweredEarly) {
             let _ = reply.send(Ok(unsettled));
@@ -128,21 +128,15 @@ impl Deliverer {
     }
 
     /// Comes before the returns, since a dead letter is moved as soon as its return is applied.
-    async fn replicate_errors(
-        &mut self,
-        key: GroupKey,
-        mut errors: BTreeMap<Offset, String>,
-        returns: &[Return],
-    ) {
+    async fn replicate_errors(&mut self, key: GroupKey, reported: ReportedErrors, returns: &[Return]) {
         let returned: OffsetSet = returns.iter().map(|back| back.range).collect();
-        errors.retain(|offset, _| returned.contains(*offset));
-        if !errors.is_empty() && self.group.feature_level() >= FeatureLevel::MESSAGE_ERRORS {
-            let change = QueueChange::Failed {
-                group: key.group,
-                errors,
-                annotations: BTreeMap::new(),
-                seek_count: self.dispatcher.seek_count(key),
-            };
+        let mut errors = reported.by_offset;
+        let keeps_errors = self.group.feature_level() >= FeatureLevel::MESSAGE_ERRORS;
+        errors.retain(|offset, _| keeps_errors && returned.contains(*offset));
+        let annotations = self.merge_annotations(key, &reported.annotations, returned);
+        if !errors.is_empty() || !annotations.is_empty() {
+            let seek_count = self.dispatcher.seek_count(key);
+            let change = QueueChange::Failed { group: key.group, errors, annotations, seek_count };
             self.propose(&Command::Change { queue: key.queue, change }, Vec::new(), None).await;
         }
     }

@@ -22,8 +22,8 @@ use tokio::{task::JoinHandle, time};
 
 use super::*;
 use crate::{
-    Annotate, AnnotateError, DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription,
-    ReadyError, ReportedErrors, RetireIf, SettleItem, SettleKind,
+    Annotate, DeadLetterBatch, FilterPredicate, InternalClientError, LeaderSubscription, ReadyError,
+    ReportedErrors, RetireIf, SettleItem, SettleKind,
 };
 
 const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };
@@ -492,34 +492,33 @@ async fn a_queue_is_retired_on_its_conditions_and_the_next_leader_deletes_it() {
 }
 
 #[tokio::test]
-async fn annotations_come_with_their_message_and_a_full_group_takes_only_those_of_rejects() {
+async fn annotations_come_with_their_message_and_a_full_group_keeps_the_small_ones() {
     let leader = Leader::at_level(Settings::default(), FeatureLevel::AMQP1).await;
     let mut consumer = leader.join(240, PREFETCHING).await;
     leader.publish(240).await;
     assert_eq!(leader.drain(&mut consumer).await.len(), 240);
-    let id = consumer.consumer();
-    let annotate = |range, is_rejected| {
-        let values = [("a".to_owned(), vec![0_u8; 4_000].into())].into();
-        leader.delivery.annotate(id, vec![Annotate { range, values, is_excused: false, is_rejected }])
-    };
     // In steps, since this log takes only small entries.
-    for first in (1..=220).step_by(10) {
-        assert_eq!(annotate(range(first, 10), false).await, Ok(()));
-        leader.counts().await;
+    for first in (0..240).step_by(10) {
+        let values =
+            [("a", 4_000), ("b", 1)].map(|(name, size)| (name.to_owned(), vec![0_u8; size].into())).into();
+        let (mut reported, releases) =
+            (ReportedErrors::default(), vec![(consumer.consumer(), range(first, 10))]);
+        let range = range(first + 1, 20);
+        reported.annotations.push(Annotate {
+            range,
+            values,
+            is_cut: false,
+            is_excused: false,
+            is_rejected: false,
+        });
+        let outcome = leader.delivery.settle_with(KEY, Vec::new(), reported, releases).await;
+        assert_eq!(outcome.await, Ok(Vec::new()));
     }
-    assert_eq!(annotate(range(221, 10), false).await, Err(AnnotateError::GroupFull));
-
-    leader.release(&consumer, range(0, 3)).await;
     leader.counts().await;
     let mut items = Vec::new();
     while consumer.outbox().take_waiting(&mut items) {}
-    let parts: Vec<_> =
-        items.iter().map(|item| (item.delivery.count, item.annotations().is_some())).collect();
-    assert_eq!(parts, [(1, false), (1, true), (1, true)]);
-
-    assert_eq!(annotate(range(221, 10), true).await, Ok(()));
-    leader.settle(&consumer, range(0, 100), SettleKind::Ack).await;
-    assert_eq!(annotate(range(231, 9), false).await, Ok(()));
+    let counts = [0, 1, 230, 239].map(|index| items[index].annotations().map(|kept| kept.values.len()));
+    assert_eq!(counts, [None, Some(2), None, Some(1)]);
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use skein_amqp::{Field, Properties, Table};
 use uuid::Uuid;
 
 use super::{
+    returned::is_annotation_name,
     sections::{APPLICATION_PROPERTIES, DATA, PROPERTIES, Sections},
     to_091::{CC, ENCODED_BODY, TYPE},
 };
@@ -36,7 +37,8 @@ impl<'a> Converted<'a> {
 
     /// Writes the entries of the message annotations, and returns their number.
     pub(super) fn put_annotations(&self, out: &mut BytesMut, is_replaced: impl Fn(&str) -> bool) -> u32 {
-        let annotations = self.headers.iter().filter(|(name, _)| is_annotation(name) && !is_replaced(name));
+        let annotations =
+            self.headers.iter().filter(|(name, _)| is_annotation_name(name) && !is_replaced(name));
         put_entries(out, annotations, put::symbol, DEPTH_MAX)
     }
 
@@ -47,7 +49,7 @@ impl<'a> Converted<'a> {
         let mut application = self
             .headers
             .iter()
-            .filter(|(name, (_, field))| !is_annotation(name) && is_simple(field))
+            .filter(|(name, (_, field))| !is_annotation_name(name) && is_simple(field))
             .peekable();
         if application.peek().is_some() {
             put::descriptor(out, APPLICATION_PROPERTIES);
@@ -96,11 +98,6 @@ impl<'a> Converted<'a> {
 pub(super) fn text(payload: &[u8]) -> Value<'_> {
     let is_text = str::from_utf8(payload).is_ok() && !payload.contains(&0);
     Value { code: if is_text { 0xa1 } else { 0xa0 }, payload }
-}
-
-/// The name of an annotation is a symbol, and those are ASCII.
-fn is_annotation(name: &str) -> bool {
-    name.starts_with("x-") && name.is_ascii()
 }
 
 fn named(table: Table<'_>) -> impl Iterator<Item = (&str, Typed<'_>)> {

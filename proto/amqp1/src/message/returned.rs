@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
 use skein_proto::{
-    dead_letter::{HEADER_ANNOTATIONS, HEADER_ATTEMPTS},
-    limits::ANNOTATIONS_BYTES_MAX,
+    dead_letter::{HEADER_ANNOTATIONS, HEADER_ANNOTATIONS_BYTES_MAX, HEADER_ATTEMPTS},
     schema::broker::Annotations,
 };
 
@@ -22,8 +22,9 @@ pub fn is_annotation_name(name: &str) -> bool {
 pub(super) fn before_death(message: &skein_amqp::Outgoing<'_>) -> (BTreeMap<String, Bytes>, u32) {
     let (mut added, mut attempts) = (Annotations::default(), 0_u32);
     for (name, value) in message.native_headers() {
-        if name == HEADER_ANNOTATIONS.as_bytes() && value.len() <= 2 * ANNOTATIONS_BYTES_MAX {
-            added = Annotations::decode(value).unwrap_or_default();
+        if name == HEADER_ANNOTATIONS.as_bytes() && value.len() <= HEADER_ANNOTATIONS_BYTES_MAX {
+            let encoded = BASE64_STANDARD.decode(value).unwrap_or_default();
+            added = Annotations::decode(&encoded[..]).unwrap_or_default();
         } else if name == HEADER_ATTEMPTS.as_bytes() {
             attempts = str::from_utf8(value).ok().and_then(|text| text.parse().ok()).unwrap_or(0);
         }

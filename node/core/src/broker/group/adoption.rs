@@ -2,7 +2,7 @@
 
 use skein_proto::ids::{GroupId, Offset, Sequence};
 
-use super::{ANNOTATIONS_COST_MAX, DeadLetters, Group};
+use super::{DeadLetters, Group};
 use crate::{
     broker::{
         GroupRecord,
@@ -66,7 +66,7 @@ impl Group {
                 self.annotated.set(offset, encoded);
             }
         }
-        require(self.annotated.cost <= ANNOTATIONS_COST_MAX, "a group has too many annotations")
+        Ok(())
     }
 
     fn require_untouched(&self, range: OffsetRange, next_offset: Offset) -> Result<(), &'static str> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use skein_amqp1::{Condition, Error, frame::Outcome, message::is_annotation_name, put, value::Value};
 use skein_node_service::subscription::{Nack, Settle};
-use skein_proto::limits::{ANNOTATIONS_BYTES_MAX, SETTLE_DURATION_MS_MAX};
+use skein_proto::limits::SETTLE_DURATION_MS_MAX;
 
 use crate::consumers::{streams::Streams, tags::TagRun};
 
@@ -24,8 +24,8 @@ pub(super) fn nack_of(outcome: Outcome, now_ms: impl FnOnce() -> u64) -> Result<
         } => {
             let delay_ms =
                 delivery_time_ms.filter(|_| !reject).map_or(Ok(0), |ms| delay_until(ms, now_ms()))?;
-            let annotations = annotations_of(&entries)?;
-            Some(Nack { release: !is_failed, reject, delay_ms, error, annotations, excused: !is_failed })
+            let annotated = Nack::annotated(&annotations_of(&entries)?);
+            Some(Nack { release: !is_failed, reject, delay_ms, error, excused: !is_failed, ..annotated })
         }
         Outcome::Unsupported => {
             return Err(Error::new(Condition::NOT_IMPLEMENTED, "the delivery state is not supported"));
@@ -55,10 +55,6 @@ fn delay_until(time_ms: i64, now_ms: u64) -> Result<u32, Error> {
 }
 
 fn annotations_of(mut entries: &[u8]) -> Result<BTreeMap<String, Bytes>, Error> {
-    if entries.len() > ANNOTATIONS_BYTES_MAX {
-        let why = format!("the annotations added to a message exceed {ANNOTATIONS_BYTES_MAX} bytes");
-        return Err(Error::new(Condition::PRECONDITION_FAILED, why));
-    }
     let (mut annotations, mut encoded) = (BTreeMap::new(), BytesMut::new());
     while let Some((key, value)) = Value::take(&mut entries).zip(Value::take(&mut entries)) {
         let name = key.text().filter(|name| is_annotation_name(name)).ok_or_else(|| {
@@ -75,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_modification_is_kept_whole_or_refused() {
+    fn a_modification_is_refused_only_if_invalid() {
         let nack = |ms: u32, entries: &[u8]| {
             let outcome = Outcome::Modified {
                 is_failed: false,
@@ -91,6 +87,7 @@ mod tests {
         assert_eq!((kept.delay_ms, &kept.annotations["x-a"][..]), (SETTLE_DURATION_MS_MAX, &entry[5..]));
         assert_eq!(nack(SETTLE_DURATION_MS_MAX + 1, entry), Err(Condition::INVALID_FIELD));
         assert_eq!(nack(0, b"\xa3\x01a\x40"), Err(Condition::INVALID_FIELD));
-        assert_eq!(nack(0, &entry.repeat(600)), Err(Condition::PRECONDITION_FAILED));
+        let large = [&b"\xa3\x03x-b\xb0\0\0\x14\0"[..], &[0; 0x1400], entry].concat();
+        assert_eq!(nack(SETTLE_DURATION_MS_MAX, &large), Ok(Nack { cut_count: 1, ..kept }));
     }
 }

@@ -127,7 +127,8 @@ pub(super) async fn get(caller: &Caller<'_>, vhost: &str, queue: &str, body: Fie
 }
 
 fn describe(message: &Outgoing<'_>, allows_text: bool, bytes_max: usize) -> Value {
-    let shown = message.body().get(..bytes_max).unwrap_or(message.body());
+    let body = message.delivered_body();
+    let shown = &body[..bytes_max.min(body.len())];
     let (payload, encoding) = match str::from_utf8(shown) {
         Ok(text) if allows_text => (text.to_owned(), "string"),
         _ => (BASE64_STANDARD.encode(shown), "base64"),
@@ -137,7 +138,7 @@ fn describe(message: &Outgoing<'_>, allows_text: bool, bytes_max: usize) -> Valu
         "exchange": String::from_utf8_lossy(message.exchange()),
         "routing_key": String::from_utf8_lossy(message.routing_key()),
         "properties": arguments::write(&properties.unwrap_or_default()),
-        "payload": payload, "payload_encoding": encoding, "payload_bytes": message.body().len(),
+        "payload": payload, "payload_encoding": encoding, "payload_bytes": body.len(),
     })
 }
 
