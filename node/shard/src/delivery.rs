@@ -438,6 +438,7 @@ impl Deliverer {
                     self.ask(key.queue, Question::Poll { consumer, reply });
                 }
             }
+            Request::Unseen { consumer, unseen } => self.return_unseen(consumer, unseen),
             Request::Pull(pull) => Box::pin(self.on_pull(pull)).await,
             Request::Ask { queue, question } => self.ask(queue, question),
             Request::Activity { key, reply } => {

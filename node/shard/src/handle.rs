@@ -327,6 +327,10 @@ pub(super) enum Question {
 /// A request to the delivery task.
 pub(super) enum Request {
     Subscribe(Subscribe),
+    Unseen {
+        consumer: ConsumerId,
+        unseen: Vec<OffsetRange>,
+    },
     Pull(Pull),
     SetCredit {
         consumer: ConsumerId,
@@ -596,6 +600,12 @@ impl DeliveryHandle {
         let unseen: OffsetSet = unseen.into_iter().collect();
         let all = OffsetRange::between(Offset::ZERO, Offset::new(u64::MAX));
         self.leave_with(consumer, unseen.gaps(all).collect(), false).await;
+    }
+
+    /// Like [`Self::leave_unseen`], for a consumer that stays.
+    #[doc(hidden)]
+    pub async fn return_unseen(&self, consumer: ConsumerId, unseen: Vec<OffsetRange>) {
+        self.send(Request::Unseen { consumer, unseen }).await;
     }
 
     /// Settles messages of one group; returns those that could not be, once the rest is replicated.

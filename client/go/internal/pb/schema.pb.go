@@ -1140,6 +1140,7 @@ type StreamSettle struct {
 	Acks          []*OffsetRange         `protobuf:"bytes,2,rep,name=acks,proto3" json:"acks,omitempty"`
 	Nacks         []*StreamNack          `protobuf:"bytes,3,rep,name=nacks,proto3" json:"nacks,omitempty"`
 	Extends       []*StreamExtend        `protobuf:"bytes,4,rep,name=extends,proto3" json:"extends,omitempty"`
+	Unseen        []*OffsetRange         `protobuf:"bytes,5,rep,name=unseen,proto3" json:"unseen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1197,6 +1198,13 @@ func (x *StreamSettle) GetNacks() []*StreamNack {
 func (x *StreamSettle) GetExtends() []*StreamExtend {
 	if x != nil {
 		return x.Extends
+	}
+	return nil
+}
+
+func (x *StreamSettle) GetUnseen() []*OffsetRange {
+	if x != nil {
+		return x.Unseen
 	}
 	return nil
 }
@@ -2671,12 +2679,13 @@ const file_skein_goclient_schema_proto_rawDesc = "" +
 	"\x06credit\x18\x03 \x01(\v2\x16.skein.goclient.CreditR\x06credit\x12.\n" +
 	"\x06resume\x18\x04 \x01(\v2\x16.skein.goclient.ResumeR\x06resume\x12\x12\n" +
 	"\x04name\x18\x06 \x01(\tR\x04name\x12\x14\n" +
-	"\x05polls\x18\b \x01(\bR\x05polls\"\xc6\x01\n" +
+	"\x05polls\x18\b \x01(\bR\x05polls\"\xfb\x01\n" +
 	"\fStreamSettle\x12\x1b\n" +
 	"\tsettle_id\x18\x01 \x01(\x04R\bsettleId\x12/\n" +
 	"\x04acks\x18\x02 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x04acks\x120\n" +
 	"\x05nacks\x18\x03 \x03(\v2\x1a.skein.goclient.StreamNackR\x05nacks\x126\n" +
-	"\aextends\x18\x04 \x03(\v2\x1c.skein.goclient.StreamExtendR\aextends\"8\n" +
+	"\aextends\x18\x04 \x03(\v2\x1c.skein.goclient.StreamExtendR\aextends\x123\n" +
+	"\x06unseen\x18\x05 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x06unseen\"8\n" +
 	"\x05Leave\x12/\n" +
 	"\x04seen\x18\x01 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x04seen\"\b\n" +
 	"\x06Cancel\"\xb5\x02\n" +
@@ -2969,36 +2978,37 @@ var file_skein_goclient_schema_proto_depIdxs = []int32{
 	30, // 17: skein.goclient.StreamSettle.acks:type_name -> skein.goclient.OffsetRange
 	31, // 18: skein.goclient.StreamSettle.nacks:type_name -> skein.goclient.StreamNack
 	32, // 19: skein.goclient.StreamSettle.extends:type_name -> skein.goclient.StreamExtend
-	30, // 20: skein.goclient.Leave.seen:type_name -> skein.goclient.OffsetRange
-	30, // 21: skein.goclient.Subscribed.resumed:type_name -> skein.goclient.OffsetRange
-	30, // 22: skein.goclient.Subscribed.settled:type_name -> skein.goclient.OffsetRange
-	30, // 23: skein.goclient.Subscribed.given_up:type_name -> skein.goclient.OffsetRange
-	33, // 24: skein.goclient.Subscribed.run:type_name -> skein.goclient.GroupRun
-	13, // 25: skein.goclient.DeliveryBatch.batch:type_name -> skein.goclient.MessageBatch
-	34, // 26: skein.goclient.DeliveryBatch.annotations:type_name -> skein.goclient.Annotations
-	35, // 27: skein.goclient.SettleResult.failures:type_name -> skein.goclient.SettleFailure
-	13, // 28: skein.goclient.TransactionBatch.batch:type_name -> skein.goclient.MessageBatch
-	33, // 29: skein.goclient.TransactionAcks.run:type_name -> skein.goclient.GroupRun
-	30, // 30: skein.goclient.TransactionAcks.ranges:type_name -> skein.goclient.OffsetRange
-	36, // 31: skein.goclient.Topology.nodes:type_name -> skein.goclient.Node
-	0,  // 32: skein.goclient.QueueSettings.retention:type_name -> skein.goclient.Retention
-	25, // 33: skein.goclient.Queue.settings:type_name -> skein.goclient.QueueSettings
-	38, // 34: skein.goclient.Message.headers:type_name -> skein.goclient.Message.HeadersEntry
-	30, // 35: skein.goclient.Resume.held:type_name -> skein.goclient.OffsetRange
-	33, // 36: skein.goclient.Resume.run:type_name -> skein.goclient.GroupRun
-	37, // 37: skein.goclient.Resume.returned:type_name -> skein.goclient.Returned
-	30, // 38: skein.goclient.StreamNack.offsets:type_name -> skein.goclient.OffsetRange
-	39, // 39: skein.goclient.StreamNack.annotations:type_name -> skein.goclient.StreamNack.AnnotationsEntry
-	30, // 40: skein.goclient.StreamExtend.offsets:type_name -> skein.goclient.OffsetRange
-	40, // 41: skein.goclient.Annotations.values:type_name -> skein.goclient.Annotations.ValuesEntry
-	30, // 42: skein.goclient.SettleFailure.offsets:type_name -> skein.goclient.OffsetRange
-	1,  // 43: skein.goclient.SettleFailure.reason:type_name -> skein.goclient.Reason
-	30, // 44: skein.goclient.Returned.offsets:type_name -> skein.goclient.OffsetRange
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	30, // 20: skein.goclient.StreamSettle.unseen:type_name -> skein.goclient.OffsetRange
+	30, // 21: skein.goclient.Leave.seen:type_name -> skein.goclient.OffsetRange
+	30, // 22: skein.goclient.Subscribed.resumed:type_name -> skein.goclient.OffsetRange
+	30, // 23: skein.goclient.Subscribed.settled:type_name -> skein.goclient.OffsetRange
+	30, // 24: skein.goclient.Subscribed.given_up:type_name -> skein.goclient.OffsetRange
+	33, // 25: skein.goclient.Subscribed.run:type_name -> skein.goclient.GroupRun
+	13, // 26: skein.goclient.DeliveryBatch.batch:type_name -> skein.goclient.MessageBatch
+	34, // 27: skein.goclient.DeliveryBatch.annotations:type_name -> skein.goclient.Annotations
+	35, // 28: skein.goclient.SettleResult.failures:type_name -> skein.goclient.SettleFailure
+	13, // 29: skein.goclient.TransactionBatch.batch:type_name -> skein.goclient.MessageBatch
+	33, // 30: skein.goclient.TransactionAcks.run:type_name -> skein.goclient.GroupRun
+	30, // 31: skein.goclient.TransactionAcks.ranges:type_name -> skein.goclient.OffsetRange
+	36, // 32: skein.goclient.Topology.nodes:type_name -> skein.goclient.Node
+	0,  // 33: skein.goclient.QueueSettings.retention:type_name -> skein.goclient.Retention
+	25, // 34: skein.goclient.Queue.settings:type_name -> skein.goclient.QueueSettings
+	38, // 35: skein.goclient.Message.headers:type_name -> skein.goclient.Message.HeadersEntry
+	30, // 36: skein.goclient.Resume.held:type_name -> skein.goclient.OffsetRange
+	33, // 37: skein.goclient.Resume.run:type_name -> skein.goclient.GroupRun
+	37, // 38: skein.goclient.Resume.returned:type_name -> skein.goclient.Returned
+	30, // 39: skein.goclient.StreamNack.offsets:type_name -> skein.goclient.OffsetRange
+	39, // 40: skein.goclient.StreamNack.annotations:type_name -> skein.goclient.StreamNack.AnnotationsEntry
+	30, // 41: skein.goclient.StreamExtend.offsets:type_name -> skein.goclient.OffsetRange
+	40, // 42: skein.goclient.Annotations.values:type_name -> skein.goclient.Annotations.ValuesEntry
+	30, // 43: skein.goclient.SettleFailure.offsets:type_name -> skein.goclient.OffsetRange
+	1,  // 44: skein.goclient.SettleFailure.reason:type_name -> skein.goclient.Reason
+	30, // 45: skein.goclient.Returned.offsets:type_name -> skein.goclient.OffsetRange
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_skein_goclient_schema_proto_init() }

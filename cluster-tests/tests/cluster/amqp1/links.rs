@@ -34,6 +34,7 @@ async fn links_route_count_and_settle_as_specified() {
             lowered_credit_leaves_the_rest_of_all_partitions_to_others,
             a_window_of_one_small_frame_passes_large_messages,
             only_failed_deliveries_are_counted,
+            a_receiver_ends_although_its_queue_is_declared_again,
             a_dynamic_queue_ends_with_its_link,
             a_link_follows_the_seek_of_its_group,
             handles_and_channels_are_reused_without_waiting,
@@ -137,7 +138,7 @@ async fn lowered_credit_leaves_the_rest_of_all_partitions_to_others(cluster: &Cl
     slow.receive().await?;
     slow.receive().await?;
     for _ in 0..7 {
-        ensure!(take(other).await?.delivery_count() == 0);
+        ensure!(take(other).await?.is_first_acquirer());
     }
     drains(slow, 9, "").await
 }
@@ -196,6 +197,22 @@ async fn only_failed_deliveries_are_counted(cluster: &Cluster) -> Result<()> {
     let later = Modified { delivery_failed: Some(true), undeliverable_here: None, message_annotations };
     client.settle(id, DeliveryState::Modified(later));
     ensure!(take(client).await?.body()? == b"a" && SystemTime::now() >= due, "the message was not delayed");
+    Ok(())
+}
+
+/// A leader may report the new queue as a move of the group, which a link survives.
+async fn a_receiver_ends_although_its_queue_is_declared_again(cluster: &Cluster) -> Result<()> {
+    let admin = &mut connect(cluster).await?;
+    manage(admin, "PUT /queues/again", map(&[]), "201").await?;
+    for _ in 0..8 {
+        let old = &mut receiving(cluster, "again").await?;
+        echo(old, 1).await?;
+        manage(admin, "DELETE /queues/again", Value::Null, "200").await?;
+        manage(admin, "PUT /queues/again", map(&[]), "201").await?;
+        fill(&mut sending(cluster, "again").await?, "a").await?;
+        ended(old.receive().await, "detach with amqp:resource-deleted")?;
+        manage(admin, "DELETE /queues/again/messages", Value::Null, "200").await?;
+    }
     Ok(())
 }
 

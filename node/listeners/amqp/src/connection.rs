@@ -15,6 +15,7 @@ use skein_node_service::{
     listener::{GaugeGuard, Shed},
     meter::MeterCharge,
 };
+use skein_proto::schema::node::ClientProtocol;
 use tokio::time::{self, Instant, Sleep};
 
 use super::{
@@ -255,6 +256,12 @@ impl Connection {
             return;
         }
         if let Some(why) = self.liveness.verdict(now) {
+            // AMQP 0-9-1 prescribes closing without a word.
+            if self.protocol.name() == ClientProtocol::Amqp1 {
+                let exception = Exception::new(Code::ResourceError, why);
+                self.wire.output.append_own(|out| self.protocol.close(out, Some(exception)));
+                self.write(cx, now);
+            }
             self.drop_client(why, cx);
         } else if self.protocol.memory().due().is_some_and(|due| now >= due) {
             self.fail(&Exception::new(

@@ -305,12 +305,13 @@ impl AmqpSubscription {
         }
     }
 
-    /// Releases the messages not yet sent to the client. They come back unless the credit was lowered before.
+    /// Returns the messages not yet sent to the client. They come back unless the credit was lowered before.
     pub fn return_backlog(&mut self) {
         if self.has_group && self.backlog.count() > 0 {
-            let release = |range| (range, Some(Nack { release: true, ..Nack::default() }));
-            self.unsent.extend(mem::take(&mut self.backlog).offsets().map(release));
-            self.send_settlements();
+            let unseen: Vec<_> = mem::take(&mut self.backlog).offsets().map(on_wire).collect();
+            for chunk in unseen.chunks(SETTLE_RANGES_MAX) {
+                self.send_settlement(StreamSettle { unseen: chunk.to_vec(), ..StreamSettle::default() });
+            }
         }
     }
 
@@ -460,7 +461,7 @@ impl AmqpSubscription {
             return;
         }
         self.sent_settlements += 1;
-        if !settle.nacks.is_empty() {
+        if !settle.nacks.is_empty() || !settle.unseen.is_empty() {
             self.last_return = self.sent_settlements;
         }
         self.send(Request::Settle(StreamSettle { settle_id: self.sent_settlements, ..settle }));

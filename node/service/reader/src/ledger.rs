@@ -85,6 +85,10 @@ impl Ledger {
         }
         settled_by(settle).for_each(|range| self.unacked.remove(range));
         let mut settle = settle.clone();
+        // The next leader delivers them again, since they are not claimed.
+        mem::take(&mut settle.unseen)
+            .into_iter()
+            .for_each(|range| self.unacked.remove(range_of(Some(range))));
         let mut ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
         for nack in &mut settle.nacks {
             nack.error = ReportedErrors::cut(&nack.error).to_owned();
@@ -214,7 +218,12 @@ mod tests {
         ledger.on_delivery(&delivery(0, 10, 1));
         ledger.on_settle(&StreamSettle { settle_id: 1, acks: vec![range(0, 1)], ..StreamSettle::default() });
         let nacks = vec![nack(3, false), nack(4, false), nack(5, true), nack(6, true)];
-        ledger.on_settle(&StreamSettle { settle_id: 2, acks: vec![range(1, 2)], nacks, extends: Vec::new() });
+        ledger.on_settle(&StreamSettle {
+            settle_id: 2,
+            acks: vec![range(1, 2)],
+            nacks,
+            ..StreamSettle::default()
+        });
         ledger.on_answer();
         ledger
     }
@@ -238,7 +247,7 @@ mod tests {
         let nacks = vec![nack(4, false), nack(6, true)];
         assert_eq!(
             again,
-            [StreamSettle { settle_id: 2, acks: vec![range(2, 1)], nacks, extends: Vec::new() }]
+            [StreamSettle { settle_id: 2, acks: vec![range(2, 1)], nacks, ..StreamSettle::default() }]
         );
         ledger.on_answer();
         assert_eq!(ledger.claim().unwrap().held, [range(7, 2)], "9 was not resumed");

@@ -3,7 +3,7 @@
 //! A stream has two tasks, so that a client that is slow to read can still settle: one receives the client's requests,
 //! and a [`DeliverySender`] sends deliveries and answers.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc};
 
 use futures::StreamExt as _;
 use skein_node_core::dispatch::{ConsumerId, GroupKey};
@@ -166,7 +166,8 @@ impl RequestReceiver {
             };
             let Some(ConsumeRequest { request }) = request else { break };
             match request {
-                Some(Inbound::Settle(settle)) => {
+                Some(Inbound::Settle(mut settle)) => {
+                    let unseen = ranges("settle.unseen", mem::take(&mut settle.unseen))?;
                     let (settle_id, reported) = (settle.settle_id, reported_errors(&settle));
                     let releases = releases(self.consumer, &settle.nacks)?;
                     if !releases.is_empty() {
@@ -175,6 +176,10 @@ impl RequestReceiver {
                     let items = settle_items(self.consumer, settle)?;
                     if !reported.annotations.is_empty() {
                         self.require_amqp1_level("a nack with `annotations` or `excused`").await?;
+                    }
+                    if !unseen.is_empty() {
+                        self.require_amqp1_level("a settlement with `unseen`").await?;
+                        self.delivery.return_unseen(self.consumer, unseen).await;
                     }
                     let outcome = self.delivery.settle_with(self.key, items, reported, releases).await;
                     self.settling.push(Box::pin(async move { Ok((settle_id, outcome.await)) }));

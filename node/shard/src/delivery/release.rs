@@ -11,11 +11,22 @@ use skein_node_core::{
 use skein_proto::ids::Offset;
 
 use super::{
-    super::handle::{SettleItem, SettleKind, UnsettledRange},
+    super::{
+        handle::{SettleItem, SettleKind, UnsettledRange},
+        stored::StoredMessages,
+    },
     Deliverer,
 };
 
 impl Deliverer {
+    /// Takes back messages that no application has seen. That needs no replication.
+    pub(super) fn return_unseen(&mut self, consumer: ConsumerId, unseen: Vec<OffsetRange>) {
+        self.group
+            .replica()
+            .with_messages(|shard| self.dispatcher.release_unseen(consumer, unseen, &StoredMessages(shard)));
+        self.touch_group_of(consumer);
+    }
+
     /// Ends the leases, and adds to the `returns` to replicate. Returns the messages that their consumers do not hold.
     pub(super) fn release(
         &mut self,

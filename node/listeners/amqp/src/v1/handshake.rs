@@ -39,7 +39,9 @@ pub(crate) async fn open(mut handshake: Handshake, header: [u8; 8]) -> Option<Bo
     match time::timeout_at(handshake.deadline, run(&mut handshake, header)).await.ok()? {
         Ok((context, admitted, asked)) => {
             let config = &handshake.shared.config;
-            let mut liveness = Liveness::new(config.heartbeat_s, Instant::now());
+            // RabbitMQ waits for three times the announced timeout, and blocking clients send no heartbeats.
+            let mut liveness =
+                Liveness::new(config.heartbeat_s.saturating_add(config.heartbeat_s / 2), Instant::now());
             // Some clients announce their whole timeout instead of half of it, so the node keeps well within it.
             liveness.client_timeout =
                 asked.idle_time_out.filter(|ms| *ms > 0).map(|ms| Duration::from_millis(ms.into()) / 2);

@@ -12,7 +12,7 @@ use skein_node_core::offsets::OffsetRange;
 use skein_node_service::subscription::{Allowance, AmqpSubscription, DeliverySource, Settle};
 use tokio::time::Instant;
 
-use super::{delivery::Deliveries, link::Link};
+use super::{delivery::Deliveries, link::Link, terminus};
 use crate::{
     consumers::{
         consumer::{Consumer, TURN_BYTES},
@@ -30,6 +30,8 @@ pub(super) struct QueueSource {
     pub(super) consumer: u64,
     /// Whether its first consumer has failed, because this node did not know the kind of the queue yet.
     pub(super) has_retried: bool,
+    /// The id of the queue, or of its first partition.
+    queue_id: Option<u64>,
     expressions: Vec<Filter>,
     /// Whether the leaders were polled for the current drain.
     pub(super) is_polled: bool,
@@ -44,10 +46,22 @@ impl QueueSource {
         Self {
             consumer,
             has_retried: false,
+            queue_id: None,
             expressions,
             is_polled: false,
             return_at: None,
             is_returning: false,
+        }
+    }
+
+    /// Returns whether the consumer is known to read the link's queue. One that replaces another subscribes by name,
+    /// and may find a new queue.
+    pub(super) fn check_queue(&mut self, consumer: &Consumer) -> Result<bool, Error> {
+        match consumer.subscriptions[0].run.map(|run| run.queue_id) {
+            Some(id) if *self.queue_id.get_or_insert(id) != id => {
+                Err(terminus::deleted(&consumer.terms.subscribe.queue))
+            }
+            id => Ok(id == self.queue_id),
         }
     }
 

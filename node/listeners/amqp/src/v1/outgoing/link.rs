@@ -141,6 +141,9 @@ impl OutgoingLink {
         match &mut self.feed {
             Feed::Queue(source) => {
                 let Some(consumer) = streams.get_mut(source.consumer) else { return Ok(true) };
+                if !source.check_queue(consumer)? {
+                    return Ok(true);
+                }
                 source.send(context, consumer, link, deliveries)?;
                 Ok(consumer.backlog_count() == 0)
             }
