@@ -57,12 +57,13 @@ impl QueueSource {
     /// Returns whether the consumer is known to read the link's queue. One that replaces another subscribes by name,
     /// and may find a new queue.
     pub(super) fn check_queue(&mut self, consumer: &Consumer) -> Result<bool, Error> {
-        match consumer.subscriptions[0].run.map(|run| run.queue_id) {
-            Some(id) if *self.queue_id.get_or_insert(id) != id => {
-                Err(terminus::deleted(&consumer.terms.subscribe.queue))
-            }
-            id => Ok(id == self.queue_id),
+        let first = &consumer.subscriptions[0];
+        let id = first.run.map(|run| run.queue_id);
+        self.queue_id = self.queue_id.or(id);
+        if id != self.queue_id && !first.is_asking() {
+            return Err(terminus::deleted(&consumer.terms.subscribe.queue));
         }
+        Ok(id == self.queue_id)
     }
 
     /// Sends messages for one turn.
