@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skein_node_core::{broker::ANNOTATIONS_COST_MAX, offsets::OffsetRange};
 use skein_proto::{
-    dead_letter::HEADER_ANNOTATIONS_BYTES_MAX, limits::ANNOTATIONS_BYTES_MAX, schema::node::Annotations,
+    dead_letter::HEADER_ANNOTATIONS_BYTES_MAX, limits::ANNOTATIONS_BYTES_MAX, schema::broker::Annotations,
 };
 
 /// The most encoded bytes of the two counts.

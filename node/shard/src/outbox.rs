@@ -14,13 +14,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use prost::Message as _;
 use skein_node_core::{
     broker::BlockSlice,
     dispatch::{ConsumerId, Delivery},
 };
 use skein_node_env::lock::Mutex;
-use skein_proto::{limits, schema::node::Annotations};
+use skein_proto::limits;
 use tokio::{sync::mpsc, time::Instant};
 
 /// An outbox that has grown beyond this many items gives its memory back when it is emptied.
@@ -68,10 +67,10 @@ impl PartialOrd<Instant> for LeaseEnd {
 }
 
 impl OutboxItem {
-    /// Returns the annotations of its message. An item that has any has only one.
+    /// Returns the encoded annotations of its message. An item that has any has only one.
     #[doc(hidden)]
-    pub fn annotations(&self) -> Option<Annotations> {
-        Annotations::decode(self.leased_until.annotations.as_deref()?.clone()).ok()
+    pub fn annotations(&self) -> Option<Bytes> {
+        self.leased_until.annotations.as_deref().cloned()
     }
 
     /// Returns what is left after the first `count` messages, if anything is.

@@ -185,7 +185,8 @@ fn addresses_have_rabbitmqs_forms_or_are_the_bare_name_of_a_queue() {
     ] {
         assert_eq!(Address::parse(text), Ok(Address { exchange: exchange.into(), key: key.into() }));
     }
-    let bad = "/ /queues/ /queues/a/b /queues/%ff /queue/ /exchange/e /exchanges//k /exchanges/amq.default /exchanges/e/k/l";
+    let bad = "/ /queues/ /queues/a/b /queues/%ff /queue/ /exchange/e /exchanges//k \
+               /exchanges/amq.default /exchanges/e/k/l";
     for text in bad.split(' ').chain(["", &"n".repeat(256)]) {
         assert_eq!(
             Address::parse(text).map_err(|error| error.condition),

@@ -376,7 +376,7 @@ impl DeliverySender {
                     published_at_ms,
                     batch,
                     maybe_redelivered: self.subscription.maybe_redelivered(&item),
-                    annotations: item.annotations(),
+                    annotations: item.annotations().and_then(|encoded| prost::Message::decode(encoded).ok()),
                 });
             }
             if let Some(rest) = rest {

@@ -517,7 +517,9 @@ async fn annotations_come_with_their_message_and_a_full_group_keeps_the_small_on
     leader.counts().await;
     let mut items = Vec::new();
     while consumer.outbox().take_waiting(&mut items) {}
-    let counts = [0, 1, 230, 239].map(|index| items[index].annotations().map(|kept| kept.values.len()));
+    let decode = |kept| <skein_proto::schema::broker::Annotations as prost::Message>::decode(kept).unwrap();
+    let counts =
+        [0, 1, 230, 239].map(|index| items[index].annotations().map(|kept| decode(kept).values.len()));
     assert_eq!(counts, [None, Some(2), None, Some(1)]);
 }
 

@@ -1,6 +1,6 @@
 //! Reads checked values into the library's types.
 //!
-//! The library's own decoder is not used. It misreads some valid arrays, and then follows sizes and nesting that no check
+//! The library's decoder is not used. It misreads some valid arrays, and then follows sizes and nesting that no check
 //! has seen. Its encoder fails on some values too, so the results hold only plain ones, and omit what no one reads.
 
 use bytes::BytesMut;

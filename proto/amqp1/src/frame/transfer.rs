@@ -44,7 +44,7 @@ impl Transfer {
         })
     }
 
-    /// Writes one frame with as much of a message as fits, and takes that off `message`. The delivery id is its tag too.
+    /// Writes one frame with as much of a message as fits, and takes that off `message`. The delivery id is its tag.
     pub fn encode(&self, out: &mut BytesMut, channel: u16, frame_max: u32, message: &mut &[u8]) {
         let (part, rest) = message.split_at(message.len().min(frame_max as usize - OVERHEAD_BYTES));
         let id = self.delivery_id.unwrap_or_default();

@@ -1,7 +1,7 @@
 //! The format of `Message.amqp1_sections`: a message from its annotations on, without the bytes of `Message.body`.
 //!
 //! Data sections keep their descriptors and sizes here, and their bytes are joined in the body. So it is with a single
-//! string or binary value without a footer. Of any other message, the encoded body sections and the footer are the body.
+//! string or binary value without a footer. Of any other message, the encoded body sections and footer are the body.
 
 use std::borrow::Cow;
 

@@ -78,7 +78,7 @@ impl Negotiation {
                 Err(exception) => {
                     return Err(match exception.code() {
                         Code::ConnectionForced => {
-                            // Clients take a close before `connection.tune` for a wrong password, which some never retry.
+                            // Clients take an earlier close for a wrong password, which some never retry.
                             self.tune().await?;
                             self.next_method().await?;
                             of_open(exception).into()

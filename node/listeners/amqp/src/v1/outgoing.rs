@@ -340,7 +340,7 @@ impl OutgoingLinks {
         Ok(())
     }
 
-    /// Clients do not attach a link again, but they do reconnect. So a link gets a new consumer where that helps, and is
+    /// Clients do not attach a link again, but they reconnect. So a link gets a new consumer where that helps, and is
     /// detached only if its queue is gone or forbidden.
     fn on_failure(&mut self, failure: Failure) -> Result<(), Error> {
         let Some(found) =
