@@ -95,6 +95,7 @@ fn decode_body(kind: u8, mut frame: BytesMut, start: usize) -> Result<Body, Exce
     let malformed = || undecodable("a value is malformed, or nested too deeply");
     let mut rest = &frame[start..];
     let value = Value::take(&mut rest).ok_or_else(malformed)?;
+    let (descriptor, fields) = composite(value).ok_or_else(malformed)?;
     let end = frame.len() - rest.len();
     if end - start > PERFORMATIVE_BYTES_MAX
         || value.count_values().ok_or_else(malformed)? > PERFORMATIVE_VALUES_MAX
@@ -103,7 +104,6 @@ fn decode_body(kind: u8, mut frame: BytesMut, start: usize) -> Result<Body, Exce
             "it has more than {PERFORMATIVE_BYTES_MAX} bytes or {PERFORMATIVE_VALUES_MAX} values"
         )));
     }
-    let (descriptor, fields) = composite(value).ok_or_else(malformed)?;
     if (kind, descriptor) == (AMQP, 0x14) {
         let transfer = Transfer::decode(fields).ok_or_else(malformed)?;
         frame.advance(end);
@@ -115,7 +115,7 @@ fn decode_body(kind: u8, mut frame: BytesMut, start: usize) -> Result<Body, Exce
 }
 
 fn decode_other(kind: u8, descriptor: u64, fields: Value<'_>) -> Option<Body> {
-    let [first] = fields.fields()?;
+    let first = || fields.list().and_then(|mut all| all.next()).unwrap_or_default();
     Some(match (kind, descriptor) {
         (AMQP, 0x10) => Body::Open(performatives::open(fields)?.into()),
         (AMQP, 0x11) => Body::Begin(performatives::begin(fields)?.into()),
@@ -123,10 +123,10 @@ fn decode_other(kind: u8, descriptor: u64, fields: Value<'_>) -> Option<Body> {
         (AMQP, 0x13) => Body::Flow(performatives::flow(fields)?.into()),
         (AMQP, 0x15) => Body::Disposition(Disposition::decode(fields)?),
         (AMQP, 0x16) => Body::Detach(performatives::detach(fields)?.into()),
-        (AMQP, 0x17) => Body::End(End { error: performatives::error(first) }.into()),
-        (AMQP, 0x18) => Body::Close(Close { error: performatives::error(first) }.into()),
+        (AMQP, 0x17) => Body::End(End { error: performatives::error(first()) }.into()),
+        (AMQP, 0x18) => Body::Close(Close { error: performatives::error(first()) }.into()),
         (SASL, 0x40) => Body::SaslMechanisms(
-            SaslMechanisms { sasl_server_mechanisms: performatives::symbols(first)? }.into(),
+            SaslMechanisms { sasl_server_mechanisms: performatives::symbols(first())? }.into(),
         ),
         (SASL, 0x41) => Body::SaslInit(performatives::sasl_init(fields)?.into()),
         (SASL, 0x44) => Body::SaslOutcome(performatives::sasl_outcome(fields)?.into()),
@@ -158,7 +158,7 @@ pub fn heartbeat(out: &mut BytesMut) {
 
 fn framed(out: &mut BytesMut, kind: u8, channel: u16, body: impl FnOnce(&mut BytesMut)) {
     let (start, [high, low]) = (out.len(), channel.to_be_bytes());
-    out.put_slice(&[0, 0, 0, 0, 2, kind, high, low]);
+    out.extend_from_slice(&[0, 0, 0, 0, 2, kind, high, low]);
     body(out);
     let size = (out.len() - start) as u32;
     out[start..start + 4].copy_from_slice(&size.to_be_bytes());
@@ -199,6 +199,7 @@ fn undecodable(why: impl std::fmt::Display) -> Exception {
 }
 
 /// Returns the numeric descriptor and the fields of a described list.
+#[inline]
 fn composite(value: Value<'_>) -> Option<(u64, Value<'_>)> {
     let (descriptor, fields) = value.described()?;
     let code = descriptor.unsigned().or_else(|| {

@@ -1,5 +1,10 @@
 //! Reads and checks encoded values in place.
 
+#![allow(
+    clippy::inline_always,
+    reason = "a message takes some sixty values, and calls would double their cost"
+)]
+
 /// How deeply values may be nested. A described value is one level.
 const DEPTH_MAX: usize = 32;
 
@@ -33,17 +38,16 @@ impl Default for Value<'_> {
 
 impl<'a> Value<'a> {
     /// Takes the first value off some bytes. `None` if it is cut off, or has an unknown format.
+    #[inline(always)]
     pub fn take(rest: &mut &'a [u8]) -> Option<Self> {
         let whole = *rest;
-        let code = take_constructor(rest)?;
-        let value = Self::take_as(code, rest)?;
-        Some(if whole[0] == 0 {
-            Self { code: 0, payload: &whole[1..whole.len() - rest.len()] }
-        } else {
-            value
-        })
+        match *rest.split_off_first()? {
+            0 => Some(Self { code: 0, payload: rest.split_off(..described_bytes(whole)? - 1)? }),
+            code => Self::take_as(code, rest),
+        }
     }
 
+    #[inline(always)]
     fn take_as(code: u8, rest: &mut &'a [u8]) -> Option<Self> {
         let length = match code {
             0x40..=0x45 => 0,
@@ -68,19 +72,25 @@ impl<'a> Value<'a> {
         self.check(DEPTH_MAX, &mut remaining).map(|()| count_max - remaining)
     }
 
+    #[inline(always)]
     fn check(self, depth: usize, remaining: &mut usize) -> Option<()> {
         *remaining = remaining.checked_sub(1)?;
-        match self.code {
-            0 => self.described()?.1.check(depth.checked_sub(1)?, remaining),
-            0xc0.. => {
-                let (mut elements, depth) = (self.elements()?, depth.checked_sub(1)?);
-                while elements.count > 0 {
-                    elements.next()?.check(depth, remaining)?;
-                }
-                elements.rest.is_empty().then_some(())
-            }
-            _ => Some(()),
+        if matches!(self.code, 0 | 0xc0..) {
+            self.check_inside(depth.checked_sub(1)?, remaining)
+        } else {
+            Some(())
         }
+    }
+
+    fn check_inside(self, depth: usize, remaining: &mut usize) -> Option<()> {
+        if self.code == 0 {
+            return self.described()?.1.check(depth, remaining);
+        }
+        let mut elements = self.elements()?;
+        while elements.count > 0 {
+            elements.next()?.check(depth, remaining)?;
+        }
+        elements.rest.is_empty().then_some(())
     }
 
     /// Whether this is null.
@@ -101,6 +111,7 @@ impl<'a> Value<'a> {
 
     /// Reads an unsigned integer of any width.
     #[must_use]
+    #[inline(always)]
     pub fn unsigned(self) -> Option<u64> {
         matches!(self.code, 0x43 | 0x44 | 0x50 | 0x52 | 0x53 | 0x60 | 0x70 | 0x80)
             .then(|| big_endian(self.payload))
@@ -146,6 +157,7 @@ impl<'a> Value<'a> {
 
     /// Splits a described value into its descriptor and its value.
     #[must_use]
+    #[inline(always)]
     pub fn described(self) -> Option<(Self, Self)> {
         let mut rest = (self.code == 0).then_some(self.payload)?;
         Some((Self::take(&mut rest)?, Self::take(&mut rest)?))
@@ -159,6 +171,7 @@ impl<'a> Value<'a> {
 
     /// Returns the elements of a list or an array. Those of an array lose their descriptor.
     #[must_use]
+    #[inline(always)]
     pub fn list(self) -> Option<Elements<'a>> {
         match self.code {
             0x45 => Some(Elements::default()),
@@ -169,9 +182,14 @@ impl<'a> Value<'a> {
 
     /// Returns the first fields of a list. Those that it omits are null.
     #[must_use]
+    #[inline(always)]
     pub fn fields<const N: usize>(self) -> Option<[Self; N]> {
         let mut elements = self.list().filter(|elements| elements.code.is_none())?;
-        Some(std::array::from_fn(|_| elements.next().unwrap_or_default()))
+        let mut fields = [Self::default(); N];
+        for field in fields.iter_mut().take(elements.count) {
+            *field = Self::take(&mut elements.rest)?;
+        }
+        Some(fields)
     }
 
     /// Returns the keys and values of a map.
@@ -191,6 +209,7 @@ impl<'a> Value<'a> {
         matches!(self.code, 0xc1 | 0xd1)
     }
 
+    #[inline(always)]
     fn elements(self) -> Option<Elements<'a>> {
         let mut rest = self.payload;
         let count = take_size(self.code, &mut rest).filter(|count| !self.is_map() || count % 2 == 0)?;
@@ -204,6 +223,7 @@ impl<'a> Value<'a> {
 impl<'a> Iterator for Elements<'a> {
     type Item = Value<'a>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Value<'a>> {
         self.count = self.count.checked_sub(1)?;
         match self.code {
@@ -211,6 +231,12 @@ impl<'a> Iterator for Elements<'a> {
             None => Value::take(&mut self.rest),
         }
     }
+}
+
+/// Returns the size of the described value that some bytes begin with.
+fn described_bytes(whole: &[u8]) -> Option<usize> {
+    let mut rest = whole;
+    Value::take_as(take_constructor(&mut rest)?, &mut rest).map(|_| whole.len() - rest.len())
 }
 
 /// Skips descriptors, which must be scalars, and returns the format code.
@@ -225,10 +251,16 @@ fn take_constructor(rest: &mut &[u8]) -> Option<u8> {
 }
 
 /// Takes a size or a count, whose width depends on the format code.
+#[inline(always)]
 fn take_size(code: u8, rest: &mut &[u8]) -> Option<usize> {
     big_endian(rest.split_off(..if code & 0x10 == 0 { 1 } else { 4 })?).try_into().ok()
 }
 
+#[inline(always)]
 fn big_endian(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
+    match *bytes {
+        [byte] => byte.into(),
+        [a, b, c, d] => u32::from_be_bytes([a, b, c, d]).into(),
+        _ => bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)),
+    }
 }
