@@ -242,7 +242,7 @@ async fn left(
         }
         if answer != ConsumeResponse::default() {
             // Sent before the wait, which ends at any point when the partition becomes ready.
-            responder.send(Charged::free(std::mem::take(&mut answer)));
+            responder.send(Charged::free(mem::take(&mut answer)));
             responder.demand().await;
         }
     }
