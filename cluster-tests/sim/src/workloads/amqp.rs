@@ -177,11 +177,7 @@ impl Workload<'_> {
                 self.declare(&mut Connection::open(network, node).await?).await?;
             }
             let connection = v1::Connection::open(network, node).await?;
-            return self
-                .record(role, node, connection, async |it| {
-                    Box::pin(it.play(role, self.is_single_active)).await
-                })
-                .await;
+            return self.record(role, node, connection, async |it| Box::pin(it.play(role)).await).await;
         }
         let mut connection = Connection::open(network, node).await?;
         if must_declare {

@@ -13,7 +13,7 @@ const DELAY: &str = "x-delay";
 /// Sections may span frames, so no header has to be left out.
 const UNLIMITED: Framing = Framing { channel: 0, frame_max: u32::MAX };
 
-/// A stored message on its way to a consumer. Every message can be delivered, whoever has published it.
+/// A stored message on its way to a consumer. Messages of any protocol can be delivered.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Outgoing<'a> {
     /// An encoded `Message`, without the tag and the length that it has in a batch.

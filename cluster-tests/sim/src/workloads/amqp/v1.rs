@@ -109,11 +109,11 @@ impl Workload<'_> {
 }
 
 impl Session<'_, Connection> {
-    pub(super) async fn play(&mut self, role: Role, is_single_active: bool) -> Result<()> {
+    pub(super) async fn play(&mut self, role: Role) -> Result<()> {
         trace::note(format_args!("client: AMQP channel {} speaks 1.0", self.channel));
         match role {
             Role::Publisher => self.publish().await?,
-            Role::Consumer => self.consume(is_single_active).await?,
+            Role::Consumer => self.consume().await?,
             Role::Getter => self.get().await?,
         }
         self.give_up_held();
@@ -166,15 +166,14 @@ impl Session<'_, Connection> {
         Ok(())
     }
 
-    async fn consume(&mut self, is_single_active: bool) -> Result<()> {
+    async fn consume(&mut self) -> Result<()> {
         let is_healed = !self.cx.is_running();
         self.connection.subscribe(WORK).await?;
         while self.goes_on() || is_healed {
             match rand::random_range(0..6) {
                 _ if is_healed => self.set_credit(500),
                 0 => self.drain().await?,
-                // The flows that tell a consumer whether it is active would be taken for the answer.
-                1 if !is_single_active => self.stop().await?,
+                1 => self.stop().await?,
                 _ => self.set_credit((1 << rand::random_range(0..6)) - 1),
             }
             let until = Instant::now() + draw_pause(self.cx);
