@@ -30,8 +30,9 @@ pub async fn mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
     for node_id in cluster.running() {
         before = before.max(newest_mark(cluster.peer_channel(node_id)?, shard_id).await?);
     }
-    ask_for_mark(cluster, shard_id).await?;
+    let mut asked_at = None;
     wait::until("every replica to save a checkpoint", SAVE_LIMIT, async || {
+        ask_if_due(cluster, shard_id, &mut asked_at).await?;
         for node_id in cluster.running() {
             ensure!(
                 newest_mark(cluster.peer_channel(node_id)?, shard_id).await? > before,
@@ -58,10 +59,7 @@ pub async fn compare(cluster: &Cluster) -> Result<()> {
         let what = format!("the replicas of shard {shard_id} to have a digest at one index");
         let mut asked_at = None;
         let digests = wait::until(&what, SAVE_LIMIT, async || {
-            if asked_at.is_none_or(|at: Instant| at.elapsed() >= ASK_AGAIN_AFTER) {
-                asked_at = Some(Instant::now());
-                ask_for_mark(cluster, shard_id).await?;
-            }
+            ask_if_due(cluster, shard_id, &mut asked_at).await?;
             let mut newest = BTreeSet::new();
             // The topology leaves out the catalog's learners.
             for node_id in &if shard_id == 0 { cluster.running() } else { shard.replica_node_ids.clone() } {
@@ -124,6 +122,14 @@ pub async fn purge(cluster: &Cluster, shard_id: u32) -> Result<()> {
         renew_snapshot(cluster, node_id, shard_id, 0).await?;
     }
     Ok(())
+}
+
+async fn ask_if_due(cluster: &Cluster, shard_id: u32, asked_at: &mut Option<Instant>) -> Result<()> {
+    if asked_at.is_some_and(|at| at.elapsed() < ASK_AGAIN_AFTER) {
+        return Ok(());
+    }
+    *asked_at = Some(Instant::now());
+    ask_for_mark(cluster, shard_id).await
 }
 
 async fn renew_snapshot(cluster: &Cluster, node_id: u64, shard_id: u32, after_index: u64) -> Result<()> {
