@@ -4,8 +4,8 @@
 //!
 //! 1. The founder asks every node who it is. If one already belongs to a cluster, the founder's own directory was lost,
 //!    and it refuses to go on.
-//! 2. The founder writes a new cluster id into its directory.
-//! 3. Every other node with a fresh directory asks the founder, and writes that id into its own.
+//! 2. The founder writes a new cluster id into its directory, and the number of shards.
+//! 3. Every other node with a fresh directory asks the founder, and writes both into its own.
 //! 4. When all have it, the founder writes that the cluster is formed; the others learn that and write it too.
 //!
 //! Only then are shards initialised, each by its founder, or by its other replicas if it has had no leader for 10 s.
@@ -126,12 +126,20 @@ pub enum BootstrapError {
 pub async fn join(
     config: &Config,
     node: NodeId,
-    mut owner: Option<NodeIdentity>,
+    owner: Option<NodeIdentity>,
     dir: &DataDir,
     connections: &Arc<Connections>,
     identity: &watch::Sender<Identity>,
 ) -> Result<NodeIdentity, BootstrapError> {
-    let bootstrap = Bootstrap { config, node, dir, connections, identity };
+    run(Bootstrap { config, default_shard_count: None, node, dir, connections, identity }, owner).await
+}
+
+/// Like [`join`], also for a node that leaves the number of shards to the cluster.
+pub(crate) async fn run(
+    bootstrap: Bootstrap<'_>,
+    mut owner: Option<NodeIdentity>,
+) -> Result<NodeIdentity, BootstrapError> {
+    let Bootstrap { config, node, dir, .. } = bootstrap;
     if let Some(owner) = &owner {
         bootstrap.announce(owner);
         if owner.formed {
@@ -173,23 +181,29 @@ fn founders(config: &Config) -> BTreeSet<u64> {
     config.members.keys().map(|node| node.get()).collect()
 }
 
-struct Bootstrap<'a> {
-    config: &'a Config,
-    node: NodeId,
-    dir: &'a DataDir,
-    connections: &'a Arc<Connections>,
-    identity: &'a watch::Sender<Identity>,
+pub(crate) struct Bootstrap<'a> {
+    pub config: &'a Config,
+    /// Replaces the count of `config` if every founder has one. Older releases have none.
+    pub default_shard_count: Option<u32>,
+    pub node: NodeId,
+    pub dir: &'a DataDir,
+    pub connections: &'a Arc<Connections>,
+    pub identity: &'a watch::Sender<Identity>,
 }
 
 impl Bootstrap<'_> {
     async fn found(&self) -> Result<NodeIdentity, BootstrapError> {
-        self.ask_all(async |peer| match self.ask(peer, |_| true).await?.cluster_id {
-            none if none.is_empty() || is_planted(Bug::EmptyDirectoryTaken) => Ok(()),
-            cluster_id => Err(BootstrapError::LostDirectory { cluster_id, node: self.node }),
-        })
-        .await?;
+        let asked = self.ask_all(async |peer| {
+            let HelloResponse { cluster_id, has_default_shards, .. } = self.ask(peer, |_| true).await?;
+            if cluster_id.is_empty() || is_planted(Bug::EmptyDirectoryTaken) {
+                return Ok(has_default_shards);
+            }
+            Err(BootstrapError::LostDirectory { cluster_id, node: self.node })
+        });
+        let all_have_default = !asked.await?.contains(&false);
+        let shard_count = self.default_shard_count.filter(|_| all_have_default);
         let cluster_id = self.connections.env().random().name();
-        self.join_as(cluster_id)
+        self.join_as(cluster_id, shard_count.unwrap_or(self.config.shard_count))
     }
 
     async fn adopt(&self, founder: NodeId) -> Result<NodeIdentity, BootstrapError> {
@@ -201,15 +215,15 @@ impl Bootstrap<'_> {
         let others = self.config.members.keys().filter(|node| **node != self.node);
         let asked = others.map(|peer| self.ask(*peer, tells(*peer)).boxed());
         let (hello, _, _) = futures::future::select_all(asked).await;
-        let HelloResponse { cluster_id, formed, .. } = hello?;
+        let HelloResponse { cluster_id, formed, shard_count, .. } = hello?;
         if formed {
             return Err(BootstrapError::LostDirectory { cluster_id, node: self.node });
         }
-        self.join_as(cluster_id)
+        self.join_as(cluster_id, shard_count)
     }
 
-    fn join_as(&self, cluster_id: String) -> Result<NodeIdentity, BootstrapError> {
-        let owner = NodeIdentity::new(self.node, cluster_id, self.config.shard_count, founders(self.config));
+    fn join_as(&self, cluster_id: String, shard_count: u32) -> Result<NodeIdentity, BootstrapError> {
+        let owner = NodeIdentity::new(self.node, cluster_id, shard_count, founders(self.config));
         self.dir.claim(&owner)?;
         self.announce(&owner);
         Ok(owner)
@@ -221,6 +235,7 @@ impl Bootstrap<'_> {
             self.check_cluster(peer, &hello, owner)
         })
         .await
+        .map(drop)
     }
 
     /// Waits until any other node says that the cluster is formed. Once it is, the founder may be gone.
@@ -253,16 +268,17 @@ impl Bootstrap<'_> {
         self.identity.send_modify(|identity| {
             identity.cluster_id = Some(owner.cluster_id.clone());
             identity.formed = owner.formed;
+            identity.shard_count = owner.shards;
         });
     }
 
     /// Asks every other node at the same time. Returns the first error.
-    async fn ask_all(
+    async fn ask_all<T>(
         &self,
-        ask: impl AsyncFn(NodeId) -> Result<(), BootstrapError>,
-    ) -> Result<(), BootstrapError> {
+        ask: impl AsyncFn(NodeId) -> Result<T, BootstrapError>,
+    ) -> Result<Vec<T>, BootstrapError> {
         let others = self.config.members.keys().filter(|node| **node != self.node);
-        futures::future::try_join_all(others.map(|node| ask(*node))).await.map(drop)
+        futures::future::try_join_all(others.map(|node| ask(*node))).await
     }
 
     /// Asks a node until its answer is `enough`.
@@ -318,7 +334,8 @@ impl Bootstrap<'_> {
         // Addresses may differ: nodes may reach each other by different ones.
         let theirs: BTreeSet<_> = hello.members.iter().map(|member| NodeId::new(member.node_id)).collect();
         let ours: BTreeSet<_> = self.config.members.keys().copied().collect();
-        if theirs == ours && hello.shard_count == self.config.shard_count {
+        let both_have_default = hello.has_default_shards && self.default_shard_count.is_some();
+        if theirs == ours && (both_have_default || hello.shard_count == self.config.shard_count) {
             Ok(())
         } else {
             Err(BootstrapError::OtherConfiguration { peer })

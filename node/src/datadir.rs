@@ -235,6 +235,15 @@ impl DataDir {
         node: Option<NodeId>,
         shard_count: u32,
     ) -> Result<Option<NodeIdentity>, DataDirError> {
+        self.checked_owner(node, Some(shard_count))
+    }
+
+    /// Like [`owner`](Self::owner). Without a `shard_count`, the directory may have any.
+    pub(crate) fn checked_owner(
+        &self,
+        node: Option<NodeId>,
+        shard_count: Option<u32>,
+    ) -> Result<Option<NodeIdentity>, DataDirError> {
         let Some(owner) = self.read_identity()? else { return Ok(None) };
         let dir = self.dir.clone();
         if owner.removed {
@@ -246,8 +255,8 @@ impl DataDir {
             return Err(DataDirError::OtherNode { dir, owner: owner.describe(), configured });
         }
         // A node that joined got the number from the cluster.
-        if owner.shards != shard_count && !owner.joined {
-            return Err(DataDirError::OtherShards { dir, found: owner.shards, configured: shard_count });
+        if let Some(configured) = shard_count.filter(|count| *count != owner.shards && !owner.joined) {
+            return Err(DataDirError::OtherShards { dir, found: owner.shards, configured });
         }
         Ok(Some(owner))
     }

@@ -110,7 +110,8 @@ async fn find_owner(
     dir: &DataDir,
 ) -> Result<Option<NodeIdentity>, JoinError> {
     let config = &node_config.base;
-    if let Some(owner) = dir.owner(config.node, config.shard_count)? {
+    let configured_shards = node_config.default_shard_count().is_none().then_some(config.shard_count);
+    if let Some(owner) = dir.checked_owner(config.node, configured_shards)? {
         return Ok(Some(owner));
     }
     let Some(token) = token else {

@@ -249,6 +249,7 @@ impl Node {
         local.report_listeners(config, &connections);
         let late = LateParts { service: ServiceSlot::new(&config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, listeners.closed());
+        let peers = peers.with_default_shards(config.default_shard_count().is_some());
         let (peers, slot) = (peers.with_connections(&connections), &late.service);
         let (services, health) =
             services(peers, &connections, &identity_watch, slot, config, listeners.closed()).await;
@@ -428,7 +429,8 @@ fn build_handles(
     let (sightings, activities) = controllers.start(groups, connections, transport, log, &disk, node_config);
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;
     // The backlog includes this node's writes as a follower, which must not make it refuse publishes as a leader.
-    let followed_bytes_max = u64::from(owner.shards) * FOLLOWED_BYTES_MAX;
+    // A cluster with the default number of shards gets more as it grows.
+    let followed_bytes_max = u64::from(owner.shards.max(config.shard_count)) * FOLLOWED_BYTES_MAX;
     let bytes_max = u64::from(in_flight_bytes_max) + followed_bytes_max;
     let write_backlog = WriteBacklog { bytes: log.waiting_bytes(), bytes_max };
     Arc::new(NodeHandles {

@@ -22,7 +22,8 @@ pub struct Config {
     pub listen_grpc: SocketAddr,
     /// Where HTTP listens.
     pub listen_http: SocketAddr,
-    /// The number of message shards that the cluster is formed with.
+    /// The number of message shards that the cluster is formed with. It is 8 if the file has none; a
+    /// [`NodeConfig`](crate::NodeConfig) that was read from such a file leaves the number to the cluster.
     pub shard_count: u32,
     /// The nodes that form the cluster; for a node that joins a running cluster, the nodes that it asks first.
     pub members: Members,

@@ -23,7 +23,7 @@ use super::{
     listeners::{self, ListenerFile},
     memory::Memory,
     paths::Paths,
-    placement::{NodeFile, PlacementConfig},
+    placement::{FORMER_DEFAULT_SHARDS, NodeFile, PlacementConfig},
     port::PortFile,
     raft::RaftFile,
     security::{AuthFile, TlsFile},
@@ -139,10 +139,8 @@ const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
 
 impl Default for ClusterFile {
     fn default() -> Self {
-        // Enough shards to spread the work over the cores of a few nodes, few enough that an idle cluster is quiet.
-        // Founders must agree on it, so it cannot depend on the machine: the planner adds shards for large ones.
         Self {
-            shards: unwritten(8),
+            shards: unwritten(FORMER_DEFAULT_SHARDS),
             members: unwritten(Vec::new()),
             auto_raise_feature_level: None,
             dead_node_after_s: None,

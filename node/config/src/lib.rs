@@ -277,7 +277,8 @@ members = [
         };
         for (threads, line, per_node, at_first) in [
             (1, "", 2, None),
-            (5, "", 2, None),
+            (3, "", 2, None),
+            (5, "", 2, Some(6)),
             (8, "", 4, Some(12)),
             (1_024, "", 16, Some(48)),
             (8, "shards = 8", 2, None),
@@ -288,6 +289,21 @@ members = [
         }
         assert_eq!(placement(8, "shards = 7").shards_per_node(7), 0);
         assert_eq!(placement(64, "").first_shard_count(33), Some(256));
+        assert_eq!([1, 3, 4, 8].map(|threads| placement(threads, "").shards_per_node(3)), [1, 1, 2, 4]);
+        assert_eq!([1, 4, 5].map(|initial| placement(1, "").shards_per_node(initial)), [0, 0, 1]);
+    }
+
+    #[test]
+    fn a_new_cluster_gets_a_shard_for_each_founder_unless_a_number_is_given() {
+        let mut config = parse_all(GOOD).unwrap();
+        for (founders, shards) in [(1, 3), (3, 3), (5, 5), (7, 7)] {
+            let members = (1..=founders).map(|id| (NodeId::new(id), NodeAddresses::default()));
+            config.base.members = members.collect();
+            assert_eq!(config.default_shard_count(), Some(shards));
+        }
+        config.base.shard_count = 2;
+        let written = parse_all(&GOOD.replace("[cluster]", "[cluster]\nshards = 8")).unwrap();
+        assert_eq!((config.default_shard_count(), written.default_shard_count()), (None, None));
     }
 
     #[test]
@@ -382,7 +398,8 @@ members = [
         let both = r#"grpc = "a:7301", clients = "a:7101""#;
         let two_ports = with("127.0.0.1:7301", both);
         assert_eq!(parse_all(&two_ports).unwrap().listen_peer(), "127.0.0.1:7301".parse().ok());
-        assert_eq!(parse_all(GOOD).unwrap(), parse(GOOD).unwrap().into());
+        let fixed = GOOD.replace("[cluster]", "[cluster]\nshards = 8");
+        assert_eq!(parse_all(&fixed).unwrap(), parse(GOOD).unwrap().into());
         assert!(parse(&two_ports).unwrap_err().contains("node.toml:7: listen.peer needs NodeConfig"));
         parse_all(&with("127.0.0.2:7101", r#"grpc = "b:7101", clients = "a:7101""#))
             .expect("another interface");

@@ -8,6 +8,7 @@ use super::{
     AmqpConfig, ArchiveConfig, AuthConfig, Config, HttpConfig, KafkaConfig, ListenerConfig, PlacementConfig,
     PortConfig, TlsConfig,
     memory::{BUDGET_BYTES_MAX, LISTENER_HALVES, Memory},
+    placement::{DEFAULT_SHARDS_MIN, FORMER_DEFAULT_SHARDS},
     raft,
 };
 
@@ -105,6 +106,16 @@ impl NodeConfig {
     /// Returns how long a peer may be silent on a quiet network before it counts as failed.
     pub fn failure_timeout(&self) -> Duration {
         self.failure_timeout.unwrap_or_else(|| raft::default_failure_timeout(self.base.timers))
+    }
+
+    /// Returns how many shards a new cluster gets, unless the file or the program has set a number.
+    ///
+    /// One for each founder lets all of them lead, and more would only split messages over more entries. Machines may
+    /// differ, so it is the planner that adds shards for large ones.
+    #[doc(hidden)]
+    pub fn default_shard_count(&self) -> Option<u32> {
+        let is_unset = self.placement.has_default_shards() && self.base.shard_count == FORMER_DEFAULT_SHARDS;
+        is_unset.then(|| (self.base.members.len() as u32).max(DEFAULT_SHARDS_MIN))
     }
 
     /// Returns the size of each memory budget of the listeners.

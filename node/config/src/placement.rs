@@ -14,8 +14,13 @@ const ZONE_BYTES_MAX: usize = 63;
 /// A restart and an election must fit into this.
 const DEAD_NODE_AFTER_S_MIN: u64 = 3;
 
-/// The bounds of the default of `cluster.shards_per_node`.
-const SHARDS_PER_NODE_MIN: u32 = 2;
+/// The default of `cluster.shards` up to release 0.3. It still holds among founders of which one insists on it.
+pub(super) const FORMER_DEFAULT_SHARDS: u32 = 8;
+
+/// The fewest shards of a new cluster by default: a lone founder is usually joined by two more nodes.
+pub(super) const DEFAULT_SHARDS_MIN: u32 = 3;
+
+/// The upper bound of the default of `cluster.shards_per_node`.
 const SHARDS_PER_NODE_MAX: u32 = 16;
 
 /// `node.zone`, `cluster.dead_node_after_s` and `cluster.shards_per_node`.
@@ -24,7 +29,7 @@ pub struct PlacementConfig {
     zone: Option<String>,
     dead_node_after_s: u64,
     shards_per_node: Option<u32>,
-    /// The default of `shards_per_node`, if this node has threads for more than the least.
+    /// The default of `shards_per_node`, if `cluster.shards` is not set either.
     shards_for_threads: Option<u32>,
 }
 
@@ -51,25 +56,35 @@ impl PlacementConfig {
         (self.dead_node_after_s > 0).then(|| Duration::from_secs(self.dead_node_after_s))
     }
 
-    /// Returns how many shards a growing cluster gets for each node. By default, one that was formed with unusually
+    /// Returns how many shards a growing cluster gets for each node. By default, one whose operator has chosen
     /// few shards gets no more.
     pub fn shards_per_node(&self, initial_shard_count: u32) -> u32 {
-        let default = self.shards_for_threads.unwrap_or(SHARDS_PER_NODE_MIN);
-        self.shards_per_node.unwrap_or(if initial_shard_count < 8 { 0 } else { default })
+        let for_threads = self.shards_for_threads.unwrap_or_default();
+        self.shards_per_node.unwrap_or(match initial_shard_count {
+            FORMER_DEFAULT_SHARDS.. => for_threads.max(2),
+            // Only these can be the default. A node that has joined may lack the setting that chose another.
+            3 | 5 | 7 => for_threads,
+            _ => 0,
+        })
     }
 
     /// Returns how many shards the first layout of so many nodes like this one should have. `None` on a small machine,
     /// and if the operator has given any number of shards.
     #[doc(hidden)]
     pub fn first_shard_count(&self, node_count: u32) -> Option<u32> {
-        let per_node = self.shards_for_threads.filter(|_| self.shards_per_node.is_none())?;
+        let per_node =
+            self.shards_for_threads.filter(|count| *count > 1 && self.shards_per_node.is_none())?;
         Some(per_node.saturating_mul(node_count).min(SHARDS_MAX))
     }
 
     /// Lets the node lead a shard for every two threads.
     pub(super) fn size_for(&mut self, threads: usize) {
-        let count = u32::try_from(threads / 2).unwrap_or(u32::MAX).min(SHARDS_PER_NODE_MAX);
-        self.shards_for_threads = (count > SHARDS_PER_NODE_MIN).then_some(count);
+        let count = u32::try_from(threads / 2).unwrap_or(u32::MAX);
+        self.shards_for_threads = Some(count.clamp(1, SHARDS_PER_NODE_MAX));
+    }
+
+    pub(super) const fn has_default_shards(&self) -> bool {
+        self.shards_for_threads.is_some()
     }
 
     /// Sets the node's zone.

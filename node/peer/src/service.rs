@@ -49,6 +49,7 @@ pub struct PeerService {
     clock: Clock,
     reports: Arc<OnceLock<StatusReports>>,
     connections: Option<Arc<Connections>>,
+    has_default_shards: bool,
 }
 
 impl PeerService {
@@ -71,6 +72,7 @@ impl PeerService {
             clock,
             reports: Arc::default(),
             connections: None,
+            has_default_shards: false,
         }
     }
 
@@ -79,6 +81,13 @@ impl PeerService {
     #[must_use]
     pub fn with_connections(self, connections: &Arc<Connections>) -> Self {
         Self { connections: Some(Arc::clone(connections)), ..self }
+    }
+
+    /// Tells the other founders whether this node leaves `cluster.shards` unset.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_default_shards(self, has_default_shards: bool) -> Self {
+        Self { has_default_shards, ..self }
     }
 
     /// Like [`with_token`](Self::with_token), until `closed` turns true. Must run within a tokio runtime.
@@ -180,6 +189,7 @@ impl Peer for PeerService {
             cluster_id: identity.cluster_id.unwrap_or_default(),
             formed: identity.formed,
             shard_count: identity.shard_count,
+            has_default_shards: self.has_default_shards,
             members,
             version: Some(identity.version.to_proto()),
             system_time_ms: Some(self.clock.system_ms()),

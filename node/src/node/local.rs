@@ -77,7 +77,7 @@ impl LocalNode {
             node: self.node,
             cluster_id: joined.map(|owner| owner.cluster_id.clone()),
             formed: joined.is_some(),
-            shard_count: joined.map_or(config.shard_count, |owner| owner.shards),
+            shard_count: self.owner.as_ref().map_or(config.shard_count, |owner| owner.shards),
             members: config.members.clone(),
             roster: None,
             version: NodeVersion { kafka_address, ..NodeVersion::own(!config.auto_raise_feature_level) },

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{LateParts, NodeFailure, StartError, local::LocalNode, removal, saved_members};
 use crate::{
-    bootstrap,
+    bootstrap::{self, Bootstrap},
     datadir::{DataDir, NodeIdentity},
 };
 
@@ -60,7 +60,12 @@ impl ReplicaOpener<'_> {
         let (&Self { dir, ref local, connections, late, .. }, config) = (self, &self.config.base);
         let mut owner = match local.owner.clone() {
             Some(owner) if owner.has_joined() => owner,
-            owner => bootstrap::join(config, local.node, owner, dir, connections, &self.identity).await?,
+            owner => {
+                let (node, identity) = (local.node, &self.identity);
+                let default_shard_count = self.config.default_shard_count();
+                let bootstrap = Bootstrap { config, default_shard_count, node, dir, connections, identity };
+                bootstrap::run(bootstrap, owner).await?
+            }
         };
         let origin = if owner.has_log || owner.has_joined() { Origin::Member } else { Origin::Founded };
         let unreadable = |source| OpenError::Io { path: dir.log(), action: "list", source };

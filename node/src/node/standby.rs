@@ -41,25 +41,31 @@ pub(super) async fn follow(
     (listeners, sockets): (&Listeners, &mut Sockets),
     failures: &mut mpsc::UnboundedReceiver<NodeFailure>,
 ) -> Result<OpenReplicas, StartError> {
-    let (id, shard_count) = (opener.local.node, opener.config.base.shard_count);
+    let id = opener.local.node;
     let members = opener.local.members.clone().into_iter().collect();
-    let node = StandbyNode { id, directory: dir.name.clone(), members, shard_count };
+    let node = StandbyNode { id, directory: dir.name.clone(), members };
     let standby = Arc::new(Standby::new(opener.connections.env(), archive, node));
     opener.identity.send_modify(|identity| identity.cluster_id = Some(cluster_ids::STANDBY.to_owned()));
     tracing::info!(node = %id, standby = archive.standby, "the node follows the archive, and serves no clients");
     let follow = async {
         let log = opener.open_log()?;
+        let check = |found: &str| dir.check_archive(opener.dir, found);
+        let shard_count = match opener.config.default_shard_count() {
+            Some(_) => standby.primary_shard_count(&check).await,
+            None => opener.config.base.shard_count,
+        };
+        opener.identity.send_modify(|identity| identity.shard_count = shard_count);
         // The catalog names the primary's nodes.
         let deps = RegistryDeps { on_catalog: Box::new(|_| {}), ..opener.registry_deps(&log, shard_count) };
         let transport = Arc::clone(&deps.transport);
         let groups = StandbyGroups::open(deps, &opener.dir.checkpoint(), opener.store).await?;
         let (maintained, failed) = (Arc::clone(&groups.0), opener.failed.clone());
         opener.tasks.spawn(async move { drop(failed.send(maintained.maintain().await.into())) });
-        let cluster_id = standby.follow(&groups, &|found| dir.check_archive(opener.dir, found)).await;
+        let cluster_id = standby.follow(&groups, shard_count, &check).await;
         groups.stop_following().await?;
-        Ok::<_, StartError>((log, groups, transport, cluster_id))
+        Ok::<_, StartError>((log, groups, transport, cluster_id, shard_count))
     };
-    let (log, groups, transport, cluster_id) = tokio::select! {
+    let (log, groups, transport, cluster_id, shard_count) = tokio::select! {
         biased;
         Some(failure) = failures.recv() => {
             let reason = format!("{:#}", anyhow::Error::from(failure));

@@ -519,9 +519,10 @@ fn configure_nodes(
             let members: String = pairs.iter().map(|&(other, pair)| member(id, other, pair)).collect();
             let node = local_node(dir, id, pair[0].clone(), pair[1].clone());
             let data_dir = dir.join(format!("node-{id}"));
+            // The nodes share a machine, so its size must not add shards.
             let mut text = format!(
                 "node_id = {id}\ndata_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{}\"\nhttp = \"{}\"\n\n\
-                 [cluster]\nshards = 8\nmembers = [\n{members}]\n",
+                 [cluster]\nshards_per_node = 1\nmembers = [\n{members}]\n",
                 node.grpc, node.http
             );
             if is_secure_dir(dir) {

@@ -27,14 +27,14 @@ use crate::{
     store::{Store, if_readable},
 };
 
+const NO_WHOLE_STATE: &str = "the archive has no state of the whole cluster yet";
+
 /// The place of a node in its standby.
 pub struct StandbyNode {
     pub id: NodeId,
     /// The random name of its data directory.
     pub directory: String,
     pub members: Vec<(NodeId, NodeAddresses)>,
-    /// `cluster.shards`.
-    pub shard_count: u32,
 }
 
 /// Is given the id of the archive that was found, and fails if the node has followed another one.
@@ -43,7 +43,6 @@ type ArchiveCheck<'a> = &'a (dyn Fn(&str) -> Result<()> + Sync);
 pub struct Standby {
     env: Env,
     config: ArchiveConfig,
-    shard_count: u32,
     /// Its watchers are woken only by changes that cannot wait for the next periodic report.
     report: watch::Sender<Report>,
     /// The store and its newest cut, once one has been read. Nothing is written before that.
@@ -74,7 +73,6 @@ impl Standby {
         Self {
             env: env.clone(),
             config: config.clone(),
-            shard_count: node.shard_count,
             report: watch::Sender::new(report),
             head: Mutex::default(),
             cannot_report: AtomicBool::new(false),
@@ -106,9 +104,21 @@ impl Standby {
         });
     }
 
+    /// Waits until the archive says how many shards the primary was formed with.
+    pub async fn primary_shard_count(&self, check: ArchiveCheck<'_>) -> u32 {
+        loop {
+            match Box::pin(self.advance_head(check)).await.map(|head| head.newest.initial_shard_count) {
+                Ok(0) => self.note_problem(NO_WHOLE_STATE.to_owned()),
+                Ok(count) => return count,
+                Err(error) => self.note_problem(format!("{error:#}")),
+            }
+            time::sleep(self.config.interval / 2).await;
+        }
+    }
+
     /// Returns the cluster's new id, once the groups have applied the promotion of this node.
-    pub async fn follow(&self, groups: &StandbyGroups, check: ArchiveCheck<'_>) -> String {
-        let mut replicas = Replicas::new(groups.clone(), &self.report(), self.shard_count);
+    pub async fn follow(&self, groups: &StandbyGroups, shard_count: u32, check: ArchiveCheck<'_>) -> String {
+        let mut replicas = Replicas::new(groups.clone(), &self.report(), shard_count);
         let follow = async {
             loop {
                 let stepped = Box::pin(self.step(&mut replicas, check)).await;
@@ -142,7 +152,7 @@ impl Standby {
         let own = newest.promotion.as_ref().filter(|promotion| promotion.names(&self.report()));
         // Any later cut that is not whole would be void after a promotion.
         let number = own.map(|own| own.cut).or(newest.whole.map(|whole| whole.last));
-        let number = number.context("the archive has no state of the whole cluster yet")?;
+        let number = number.context(NO_WHOLE_STATE)?;
         if replicas.applied.number < number {
             let advance = async {
                 replicas.compare()?;
