@@ -25,7 +25,8 @@ from harness import Skein, wait_until
 from running_clients import GROUP_PROTOCOLS, PRODUCER, History, JavaClients, Library, LibrdkafkaClients
 
 # A topic that a client creates between its deletion and its restore would be in the way.
-SKEIN_SETTINGS = "[kafka]\nauto_create_topics = false"
+# With few shards, a topic that is created again would often get its former ones.
+SKEIN_SETTINGS = "shards = 8\n[kafka]\nauto_create_topics = false"
 KAFKA_SETTINGS = {"auto.create.topics.enable": "false"}
 ADMIN_SETTINGS: dict[str, Any] = {"bootstrap.servers": SERVERS, "log_level": 0}
 

@@ -7,7 +7,7 @@ use crate::{mount::DiskKind, network::Network};
 /// The default number of nodes: the fewest that survive the loss of one.
 const NODES: u64 = 3;
 
-/// The default number of message shards, which is also the default of the design.
+/// The default number of message shards: more than nodes would choose, so that each node leads several.
 const SHARDS: u32 = 8;
 
 /// The settings of a node without page memory: it reads the locations of all messages from checkpoints.

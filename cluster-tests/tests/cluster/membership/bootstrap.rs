@@ -1,4 +1,4 @@
-//! Tests a new cluster that loses a node before that node has formed its share of the shards.
+//! Tests how many shards a new cluster gets, and one that loses a node before that has formed its share of them.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -37,6 +37,50 @@ async fn the_shards_of_a_founder_that_is_lost_at_once_are_formed_by_the_others()
     fs::remove_file(&in_the_way)?;
     cluster.heal().await?;
     publish_everywhere(&cluster, setup.shards, "with").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_gets_a_shard_for_each_founder() -> Result<()> {
+    let mut cluster = Cluster::start_with(&without_shard_count()).await?;
+    expect_shards(&cluster, 3).await?;
+
+    // An empty directory does not know the number, which must not pass for a mistake in the configuration.
+    cluster.kill(LOST)?;
+    fs::remove_dir_all(cluster.data_dir(LOST)?)?;
+    cluster.restart(LOST)?;
+    cluster.wait_ended(LOST, END_LIMIT).await?;
+    ensure!(cluster.log_text(LOST)?.contains("its log is lost"), "{}", cluster.log_tails());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn eight_shards_are_formed_if_a_founder_insists_and_stay_without_the_setting() -> Result<()> {
+    let mut cluster = Cluster::prepare(&without_shard_count()).await?;
+    // With this setting, the node answers as an older release does.
+    let unset = fs::read_to_string(cluster.config_file(2)?)?;
+    fs::write(cluster.config_file(2)?, unset.replace("[cluster]", "[cluster]\nshards = 8"))?;
+    for node_id in cluster.node_ids() {
+        cluster.restart(node_id)?;
+    }
+    cluster.wait_ready().await?;
+
+    cluster.kill(2)?;
+    fs::write(cluster.config_file(2)?, unset)?;
+    cluster.heal().await?;
+    expect_shards(&cluster, 8).await
+}
+
+/// With more threads, the planner would add shards.
+fn without_shard_count() -> Setup {
+    Setup { shards: 0, settings: "[runtime]\nthreads = 1\n".to_owned(), ..Setup::default() }
+}
+
+async fn expect_shards(cluster: &Cluster, count: usize) -> Result<()> {
+    for node_id in cluster.node_ids() {
+        let shards = cluster.topology(node_id).await?.shards;
+        ensure!(shards.len() == 1 + count, "node {node_id} has {shards:?}");
+    }
+    Ok(())
 }
 
 /// Publishes to every message shard, in new queues with the prefix `name`.

@@ -303,9 +303,9 @@ async fn small_primary() -> Result<(Site, Cluster)> {
     Ok((site, east))
 }
 
-/// Like [`small_primary`], with the standby `west`.
+/// Like [`small_primary`], with the standby `west`, which takes the number of shards from the archive.
 async fn small_sites() -> Result<(Site, Cluster, Cluster)> {
-    let ((site, east), mut west) = (small_primary().await?, prepare(1, 2).await?);
+    let ((site, east), mut west) = (small_primary().await?, prepare(1, 0).await?);
     follow(&site, &mut west, "west").await?;
     Ok((site, east, west))
 }

@@ -21,10 +21,14 @@ struct Cluster {
 impl Cluster {
     /// Each character is a node's zone; `-` stands for none.
     fn unplanned(zones: &str) -> Self {
+        Self::with_options(zones, Options { initial_shard_count: 8, shards_per_node: 2 })
+    }
+
+    fn with_options(zones: &str, options: Options) -> Self {
         let mut cluster = Self {
             catalog: Catalog::new(),
             observed: Observation { now_ms: 100 * HOUR_MS, ..Observation::default() },
-            options: Options { initial_shard_count: 8, shards_per_node: 2 },
+            options,
             zones: (1..).map(NodeId::new).zip(zones.chars().map(zone)).collect(),
         };
         let nodes: BTreeSet<_> = cluster.zones.keys().copied().collect();
@@ -107,7 +111,7 @@ impl Cluster {
     }
 
     fn carry_out(&mut self) -> usize {
-        let mut placement = self.catalog.placement(8);
+        let mut placement = self.catalog.placement(self.options.initial_shard_count);
         placement.insert(ShardId::CATALOG, self.catalog.desired_voters());
         let mut copies = 0;
         for (id, voters) in placement {
@@ -384,6 +388,38 @@ fn growth_adds_shards_and_copies_no_more_than_the_new_nodes_share() {
         assert_eq!(cluster.exposed_count(), 0);
     }
     assert!((1..=33).all(|node| cluster.shards_of(node).len() == 6));
+}
+
+/// `docs/operate/placement.md` has these figures.
+#[test]
+fn old_queues_spread_only_as_far_as_their_shards_allow() {
+    assert_eq!(spread_of_first_shards(3, 1), [[3, 1, 3, 3], [3, 1, 6, 2], [3, 1, 9, 1]]);
+    assert_eq!(spread_of_first_shards(8, 2), [[3, 3, 3, 8], [6, 2, 6, 4], [8, 1, 9, 4]]);
+}
+
+/// Grows a cluster whose first shards are equally large and busy. Returns for 3, 6 and 9 nodes how many nodes lead
+/// those shards and the most that one leads, and then the same for their replicas.
+fn spread_of_first_shards(initial_shard_count: u32, shards_per_node: u32) -> [[usize; 4]; 3] {
+    let mut cluster = Cluster::with_options("---", Options { initial_shard_count, shards_per_node });
+    cluster.settle();
+    let first = Vec::from_iter(1..=initial_shard_count);
+    cluster.fill(&first, 480 * GIB / u64::from(initial_shard_count));
+    first.iter().for_each(|shard| cluster.shard(*shard).traffic_bytes_per_s = 10 << 20);
+    [3, 6, 9].map(|node_count| {
+        while cluster.zones.len() < node_count {
+            cluster.join('-', None);
+            cluster.settle();
+        }
+        cluster.observed.now_ms += HOUR_MS;
+        cluster.settle();
+        let (mut led, mut held) = (BTreeMap::<NodeId, usize>::new(), BTreeMap::<NodeId, usize>::new());
+        for id in &first {
+            let shard = cluster.shard(*id);
+            *led.entry(shard.leader).or_default() += 1;
+            shard.voters.iter().for_each(|node| *held.entry(*node).or_default() += 1);
+        }
+        [led.len(), *led.values().max().unwrap(), held.len(), *held.values().max().unwrap()]
+    })
 }
 
 #[test]
