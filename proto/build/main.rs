@@ -72,7 +72,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let for_clients = protox::compile(FILES, [SCHEMA])?;
     let for_nodes = with_opaque_batches(for_clients.clone());
     let (out, release) = (PathBuf::from(env::var("OUT_DIR")?), Release::parse(RELEASED));
-    fs::write(out.join("descriptors.bin"), for_clients.encode_to_vec())?;
+    fs::write(out.join("descriptors.bin"), without_bare_locations(for_clients.clone()).encode_to_vec())?;
     // `cargo xtask record-api` appends this to the list.
     fs::write(out.join("unreleased.txt"), release.list_unreleased(&for_clients))?;
 
@@ -91,6 +91,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     let earlier = Release::parse(RELEASED_STORAGE).cut(&released_for_nodes.descriptors)?;
     let frozen = Generator { package: "skein.storage.v1" }.changed(&earlier, "crate::storage::current")?;
     Ok(fs::write(out.join("earlier_storage.rs"), frozen)?)
+}
+
+/// Drops the source locations that carry no comment. Decoded, they would take most of an idle node's heap.
+fn without_bare_locations(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    for info in descriptors.file.iter_mut().filter_map(|file| file.source_code_info.as_mut()) {
+        info.location.retain(|location| {
+            location.leading_comments.is_some()
+                || location.trailing_comments.is_some()
+                || !location.leading_detached_comments.is_empty()
+        });
+    }
+    descriptors
 }
 
 fn with_opaque_batches(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {

@@ -1,6 +1,7 @@
 //! The gRPC services, and the server that runs them on a listener.
 
 mod gate;
+mod lazy;
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +30,7 @@ use tonic::{
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use self::gate::Gate;
+use self::{gate::Gate, lazy::LazyService};
 use super::acceptor::Acceptor;
 
 /// How often to check that a silent connection is still alive.
@@ -88,9 +89,9 @@ pub(super) async fn services(
     };
     let valid = "the compiled schema is a valid descriptor set";
     let public = grpc::routes(clients, identity.clone())
-        .add_service(reflection().build_v1().expect(valid))
+        .add_service(LazyService::new(move || reflection().build_v1().expect(valid)))
         // Many tools know only this version.
-        .add_service(reflection().build_v1alpha().expect(valid))
+        .add_service(LazyService::new(move || reflection().build_v1alpha().expect(valid)))
         .add_service(health);
     let identity_check = IdentityCheck { identity: identity.clone() };
     let all = public
