@@ -1,7 +1,7 @@
 //! A simulated process: a tokio runtime and cooperative threads, which run only when it is stepped.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::BTreeMap,
     mem,
     panic::{self, AssertUnwindSafe},
@@ -15,7 +15,7 @@ use std::{
 use corosensei::{Coroutine, Yielder};
 use rand::seq::SliceRandom as _;
 use skein_node_env::blocking::{self, Scheduler};
-use tokio::{runtime, sync::Notify, task};
+use tokio::{runtime, sync::Notify, task, time::Instant};
 
 use crate::system;
 
@@ -33,6 +33,7 @@ pub(crate) struct Process {
 #[derive(Default)]
 struct Threads {
     next_id: Cell<u64>,
+    tick_origin: OnceCell<Instant>,
     /// All threads except the running one, by id.
     suspended: RefCell<BTreeMap<u64, Coroutine<(), (), ()>>>,
 }
@@ -125,6 +126,10 @@ impl Scheduler for Threads {
         unsafe { running.as_ref() }.suspend(());
         RUNNING.set(Some(running));
         system::now() - since
+    }
+
+    fn tick_origin(&self) -> Option<Instant> {
+        Some(*self.tick_origin.get_or_init(Instant::now))
     }
 }
 

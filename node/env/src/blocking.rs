@@ -30,6 +30,11 @@ pub trait Scheduler {
     fn join(&self, thread: u64);
     /// Suspends the calling thread, which must hold no lock, until its next turn. Returns the time that has passed.
     fn suspend(&self) -> Duration;
+    /// Returns the origin of the process's [ticks](crate::ticks), so that simulated nodes need not share one.
+    #[doc(hidden)]
+    fn tick_origin(&self) -> Option<tokio::time::Instant> {
+        None
+    }
 }
 
 /// A thread for work that blocks all its life, as the log's writer does.

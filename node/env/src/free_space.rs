@@ -128,8 +128,7 @@ pub async fn watch_with<F: Future<Output = ()>>(
     allocated: impl Fn() -> F,
     state: watch::Sender<DiskState>,
 ) {
-    let mut ticks = tokio::time::interval(CHECK_EVERY);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = crate::ticks::interval(CHECK_EVERY);
     let mut is_silent = false;
     loop {
         tokio::select! {

@@ -23,6 +23,8 @@ pub mod process;
 pub mod random;
 pub mod tasks;
 pub mod telemetry;
+#[doc(hidden)]
+pub mod ticks;
 pub mod watches;
 
 use std::sync::Arc;

@@ -14,6 +14,7 @@ use std::{
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use skein_node_env::{
     clock::{Clock, TOLERANCE_MS, Trust, millis},
+    ticks,
     watches::ReadWatch as _,
 };
 use skein_node_planted::{Bug, is_planted};
@@ -93,7 +94,7 @@ impl ClockCheck {
             let is_unchanged =
                 || own_epoch_ms(clock).abs_diff(own_ms) <= TOLERANCE_MS && self.peers() == peers;
             while clock.monotonic() < due_at && is_unchanged() {
-                time::sleep(LOOK_EVERY).await;
+                ticks::next(LOOK_EVERY).await;
             }
         }
     }

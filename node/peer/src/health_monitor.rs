@@ -8,7 +8,7 @@ use std::{
 };
 
 use skein_node_env::{
-    tasks,
+    tasks, ticks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_raft::RaftGroups;
@@ -74,9 +74,10 @@ impl HealthMonitor {
         members.mark_changed();
         let mut receivers = BTreeMap::new();
         let (mut is_lagging, mut lag_check_at, mut alone_since) = (false, Duration::ZERO, None);
+        let mut due = time::Instant::now();
         loop {
             let now = clock.monotonic();
-            let next_tick = time::sleep(interval);
+            due = ticks::steady_deadline(due, interval);
             if members.has_changed().unwrap_or(false) {
                 let ids: BTreeSet<_> = members.current_and_update().keys().copied().collect();
                 health.with(|model| model.set_members(now, ids.clone()));
@@ -103,7 +104,7 @@ impl HealthMonitor {
                 is_lagging,
                 clock_error: Duration::from_millis(clock.offset_ms().unsigned_abs()),
             });
-            next_tick.await;
+            time::sleep_until(due).await;
         }
     }
 

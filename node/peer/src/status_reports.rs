@@ -6,12 +6,12 @@ use std::{future::ready, sync::Arc};
 use futures::{Stream, StreamExt as _, stream};
 use skein_node_env::{
     free_space::DiskState,
-    tasks,
+    tasks, ticks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_raft::RaftGroups;
 use skein_proto::schema::peer::AttendResponse;
-use tokio::{sync::watch, time};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{convert, failure_detector::HEARTBEAT_INTERVAL};
@@ -47,8 +47,7 @@ impl StatusReports {
     }
 
     async fn run(mut self) {
-        let mut ticks = time::interval(HEARTBEAT_INTERVAL);
-        ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        let mut ticks = ticks::interval(HEARTBEAT_INTERVAL);
         let mut leaders = self.groups.leader_changes();
         loop {
             let is_due = tokio::select! {

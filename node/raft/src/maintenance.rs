@@ -15,6 +15,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use skein_node_env::{
     clock::{Clock, millis},
     free_space::DiskState,
+    ticks,
     watches::ReadWatch as _,
 };
 use skein_node_storage::log::{Log, LogFailure};
@@ -89,8 +90,7 @@ impl Scheduler {
 
     /// Runs for as long as it is polled.
     pub(super) async fn run(mut self) -> Result<Infallible, MaintenanceError> {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks::interval(TICK);
         let (mut sync_count, mut marked_at) = (0, self.last_compaction.at);
         loop {
             ticks.tick().await;

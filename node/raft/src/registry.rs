@@ -19,6 +19,7 @@ use skein_node_env::{
     free_space::DiskState,
     tasks::{self, TaskGroup, boxed},
     telemetry::Histogram,
+    ticks,
     watches::ReadWatch as _,
 };
 use skein_node_storage::{
@@ -188,6 +189,7 @@ impl RaftGroups {
             checkpoints: Arc::new(checkpoints),
             memory,
             throttle,
+            entry_interval: Arc::default(),
             confirm_times: Arc::default(),
             repairer,
             leader_changes: watch::Sender::new(LeaderChanges::new()),
@@ -217,6 +219,12 @@ impl RaftGroups {
             // Nobody listens once the node is stopping.
             let _ = follower.deps.failures.send(failure);
         });
+    }
+
+    /// Sets the least time between a message shard's entries, unless they are full. Only the first call counts.
+    #[doc(hidden)]
+    pub fn set_entry_interval(&self, interval: Duration) {
+        let _ = self.opener.entry_interval.set(interval);
     }
 
     /// One shard's group, once this node has opened it.
@@ -442,8 +450,7 @@ fn start_background(deps: &RegistryDeps, groups: ShardTable<Arc<RaftGroup>>) -> 
 /// Sends the heartbeats of all shards that this node leads at the same moments, so that those to one peer travel
 /// together.
 async fn tick_all(groups: ShardTable<Arc<RaftGroup>>, every: Duration) {
-    let mut ticks = tokio::time::interval(every);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = ticks::interval(every);
     loop {
         ticks.tick().await;
         groups.iter().for_each(|group| group.ticker.tick());

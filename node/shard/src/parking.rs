@@ -4,10 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future;
 use skein_node_core::broker::{Command, DropReason, Group, Loss, Queue};
-use skein_node_env::clock::Clock;
+use skein_node_env::{clock::Clock, ticks};
 use skein_node_raft::{ProposedCommand, RaftGroup};
 use skein_proto::names;
-use tokio::time;
 
 /// How often a leader checks, as often as for other things that queues keep too long.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -22,7 +21,7 @@ const TRIMS_MAX: usize = 256;
 pub(super) async fn run(group: Arc<RaftGroup>, clock: Clock) {
     let mut quiet_until = Duration::ZERO;
     loop {
-        time::sleep(CHECK_EVERY).await;
+        ticks::next(CHECK_EVERY).await;
         let due = group.replica().with_messages(|shard| shard.parking_due(clock.wall_ms()));
         let trim = |queue| group.proposals().propose(ProposedCommand::for_shard(&Command::Trim { queue }));
         // A queue whose trim fails is still due at the next check.

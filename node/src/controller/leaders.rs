@@ -15,6 +15,7 @@ use skein_node_core::broker::{Catalog, MemberState, Placement};
 use skein_node_env::{
     clock::Clock,
     free_space::DiskState,
+    ticks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::{ClusterHealth, PeerHealth, Verdict};
@@ -84,8 +85,7 @@ impl LeaderBalance {
 
     /// Runs for the node's life.
     pub(crate) async fn run_with(self, mut health: watch::Receiver<ClusterHealth>) {
-        let mut ticks = tokio::time::interval(RECONCILE_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks::interval(RECONCILE_EVERY);
         let mut known = (KnownLeaders::new(), Candidates::default());
         let mut quiet_since = self.clock.monotonic();
         loop {

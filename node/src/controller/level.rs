@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{CatalogCommand, NodeCommand};
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{ticks, watches::ReadWatch as _};
 use skein_node_peer::{Identity, LevelSurvey, PeerHealth};
 use skein_node_raft::{ProposedCommand, RaftGroups};
 use skein_proto::features::FeatureLevel;
@@ -40,7 +40,7 @@ impl LevelReconciler {
             let changed = tokio::select! {
                 changed = applied.changed() => changed,
                 changed = self.sightings.changed() => changed,
-                () = tokio::time::sleep(RECONCILE_EVERY) => Ok(()),
+                () = ticks::next(RECONCILE_EVERY) => Ok(()),
             };
             // An error means that the node is stopping.
             if changed.is_err() {

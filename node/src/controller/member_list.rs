@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 use skein_node_core::broker::{
     Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand, MemberState, NodeCommand,
 };
+use skein_node_env::ticks;
 use skein_node_peer::{Connections, Identity, MemberList, Members};
 use skein_node_raft::{ProposedCommand, RaftGroups, Transport};
 use skein_proto::ids::NodeId;
@@ -81,7 +82,8 @@ impl MemberListReconciler {
                 self.tell().await;
             }
             // An error means that the node is stopping.
-            let changed = tokio::time::timeout(RECONCILE_EVERY, applied.changed()).await;
+            let changed =
+                tokio::time::timeout_at(ticks::next(RECONCILE_EVERY).deadline(), applied.changed()).await;
             if changed.is_ok_and(|changed| changed.is_err()) {
                 return;
             }

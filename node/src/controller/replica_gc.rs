@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::ticks;
 use skein_node_raft::{RaftGroups, Transport};
 use skein_proto::ids::ShardId;
 
@@ -10,8 +11,7 @@ const RECONCILE_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs for the node's life.
 pub async fn gc_removed_replicas(groups: Arc<RaftGroups>, transport: Arc<dyn Transport>) {
-    let mut ticks = tokio::time::interval(RECONCILE_EVERY);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = ticks::interval(RECONCILE_EVERY);
     loop {
         ticks.tick().await;
         // A node that leaves the cluster keeps its replica of the catalog, from which it learns that it has left.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use skein_node_core::broker::{ClusterNode, MemberState, MoveReason, Placement, place};
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{ticks, watches::ReadWatch as _};
 use skein_node_peer::PeerHealth;
 use skein_node_raft::{MembershipError, RaftGroup, RaftGroups, Transport};
 use skein_proto::{
@@ -71,8 +71,7 @@ struct DesiredState {
 impl ReplicaReconciler {
     /// Runs for the node's life.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(RECONCILE_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticks = ticks::interval(RECONCILE_EVERY);
         let applied = self.groups.catalog().replica().applied_index();
         let (mut desired, mut read_at) = (None, None);
         loop {

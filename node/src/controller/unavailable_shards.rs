@@ -7,14 +7,11 @@ use std::{
 };
 
 use skein_node_core::broker::CatalogCommand;
-use skein_node_env::watches::ReadWatch as _;
+use skein_node_env::{ticks, watches::ReadWatch as _};
 use skein_node_peer::PeerHealth;
 use skein_node_raft::{ProposedCommand, RaftGroups};
 use skein_proto::{features::FeatureLevel, ids::ShardId};
-use tokio::{
-    sync::watch,
-    time::{self, Instant},
-};
+use tokio::{sync::watch, time::Instant};
 
 const RECONCILE_EVERY: Duration = Duration::from_millis(500);
 
@@ -25,7 +22,7 @@ const UNAVAILABLE_AFTER: Duration = Duration::from_secs(5);
 pub(crate) async fn mark_unavailable_shards(groups: Arc<RaftGroups>, peers: watch::Receiver<PeerHealth>) {
     let (catalog, mut leaderless_since) = (groups.catalog(), BTreeMap::<ShardId, Instant>::new());
     loop {
-        time::sleep(RECONCILE_EVERY).await;
+        ticks::next(RECONCILE_EVERY).await;
         if !catalog.is_leader() || catalog.feature_level() < FeatureLevel::LOST_QUORUMS {
             leaderless_since.clear();
             continue;

@@ -43,7 +43,8 @@ impl Pacer {
         if is_large && links.iter().any(|(_, link)| link.is_late) {
             self.alert_until = now + self.interval * ALERT_INTERVALS;
         }
-        let is_round = now >= self.round_at;
+        // A tick that is slightly early must not put the round off by a whole interval.
+        let is_round = now + self.interval / 2 >= self.round_at;
         if is_round {
             self.round_at = now + self.interval * RELAXED_INTERVALS;
         }

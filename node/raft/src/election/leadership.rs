@@ -13,13 +13,10 @@ use std::{
 };
 
 use openraft::{ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
-use skein_node_env::{clock::Trust, watches::UpdateWatch as _};
+use skein_node_env::{clock::Trust, ticks, watches::UpdateWatch as _};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::NodeId;
-use tokio::{
-    sync::watch,
-    time::{self, Interval, MissedTickBehavior},
-};
+use tokio::sync::watch;
 
 use super::{
     leader_hints::{LeaderHint, has_replica},
@@ -60,7 +57,7 @@ impl LeadershipWatch {
     /// Runs until the group ends. Reports a failure if the group was not asked to stop.
     pub(crate) async fn run(mut self, leadership: watch::Sender<Leadership>) {
         let mut metrics = self.handle.raft.server_metrics();
-        let mut checks = self.checks();
+        let mut checks = ticks::interval(self.handle.lease / CHECKS_PER_LEASE);
         // The term in which this node leads, and since when.
         let mut leads: Option<(u64, Duration)> = None;
         let mut quorum_loss = QuorumLoss::default();
@@ -139,16 +136,6 @@ impl LeadershipWatch {
             term,
             leader: [own, hinted].iter().filter(|known| known.term == term).find_map(|known| known.leader),
         }
-    }
-
-    /// Returns the moments at which a leader checks its quorum. They are the same for all shards of a node: waking up
-    /// costs an idle node far more than the check itself.
-    fn checks(&self) -> Interval {
-        let every = self.handle.lease / CHECKS_PER_LEASE;
-        let since_last = every.mul_f64(self.handle.clock.monotonic().div_duration_f64(every).fract());
-        let mut checks = time::interval_at(time::Instant::now() + every.saturating_sub(since_last), every);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        checks
     }
 
     /// Whether the failure detector reports a quorum alive. It will then answer, unless the partition is asymmetric.

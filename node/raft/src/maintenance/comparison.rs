@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use skein_node_env::telemetry::events;
+use skein_node_env::{telemetry::events, ticks};
 use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{group::RaftGroup, shard_table::ShardTable, transport::Transport, wire::StateDigest};
@@ -75,7 +75,7 @@ impl Comparer {
     pub(crate) async fn run(self) {
         let mut progress = Vec::new();
         loop {
-            tokio::time::sleep(ASK_EVERY).await;
+            ticks::next(ASK_EVERY).await;
             progress.resize_with(self.groups.iter().count(), Progress::default);
             let is_due = |(group, progress): &(&Arc<RaftGroup>, &mut Progress)| {
                 group.replica().digests().last().is_some_and(|newest| newest.index > progress.decided_index)

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use skein_node_core::broker::{Permission, Role};
-use skein_node_env::{lock::Mutex, tasks::boxed, watches::ReadWatch as _};
+use skein_node_env::{lock::Mutex, tasks::boxed, ticks, watches::ReadWatch as _};
 use skein_node_peer::forward::{
     CopyFramesRequest, CopyFramesResponse, LastReadingRequest, LastReadingResponse, NodeHistoryRequest,
     NodeReadingRequest, NodeReadingResponse, SeriesName,
@@ -215,7 +215,7 @@ impl HistoryAdmin {
             tokio::select! {
                 biased;
                 Ok(()) = peers.changed() => {}
-                () = time::sleep(EVENTS_PERIOD) => {}
+                () = ticks::next(EVENTS_PERIOD) => {}
             }
         }
     }

@@ -14,7 +14,7 @@ use skein_node_auth::{
 };
 use skein_node_config::AuthConfig;
 use skein_node_core::broker::{AccessCommand, Catalog, PasswordVerifier};
-use skein_node_env::{Env, tasks};
+use skein_node_env::{Env, tasks, ticks};
 use skein_node_service_base::{Error, ErrorKind, NodeHandles, RequestContext};
 use skein_proto::features::FeatureLevel;
 use tokio::time;
@@ -141,7 +141,7 @@ impl AccessReconciler {
     async fn serve_resets(&self, data_dir: &Path) {
         let mut last_error = String::new();
         loop {
-            time::sleep(CHECK_INTERVAL).await;
+            ticks::next(CHECK_INTERVAL).await;
             let dir = data_dir.to_owned();
             // A directory that cannot be listed stops the node in other ways.
             for file in self.on_disk(move |env| ResetFile::all_in(env, &dir)).await.unwrap_or_default() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
-use skein_node_env::telemetry::Metrics;
+use skein_node_env::{telemetry::Metrics, ticks};
 use skein_node_service_base::NodeHandles;
 
 use super::{reporter::Reporter, tolerance};
@@ -62,7 +62,7 @@ impl Gauges {
                 set(&self.dead_nodes, layout.nodes.values().filter(|node| node.is_dead).count());
                 self.paused.set((handles.clock.wall_ms() < layout.paused_until_ms).into());
             });
-            tokio::time::sleep(UPDATE_EVERY).await;
+            ticks::next(UPDATE_EVERY).await;
         }
     }
 }

@@ -10,6 +10,7 @@ use skein_node_config::PlacementConfig;
 use skein_node_env::{
     clock::millis,
     lock::Mutex,
+    ticks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::{
@@ -19,7 +20,6 @@ use skein_node_peer::{
 use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_node_service_base::{NodeHandles, shards::LocalShards};
 use skein_proto::ids::{NodeId, ShardId};
-use tokio::time;
 
 use super::{
     absence::{Absence, Contact},
@@ -72,7 +72,7 @@ impl Reporter {
             tokio::select! {
                 biased;
                 Ok(()) = peers.changed() => {}
-                () = time::sleep(MEASURE_EVERY) => {}
+                () = ticks::next(MEASURE_EVERY) => {}
             }
         }
     }

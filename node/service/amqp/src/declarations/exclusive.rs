@@ -13,6 +13,7 @@ use futures::future;
 use skein_node_core::broker::{Catalog, ConnectionId, Settings};
 use skein_node_env::{
     tasks::boxed,
+    ticks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::{
@@ -159,14 +160,16 @@ impl ExclusiveQueues {
             let is_done = time::timeout(ROUND_MAX, Box::pin(self.round(&mut outages))).await == Ok(true);
             // A stalled catalog keeps showing queues that are deleted.
             let is_done = is_done || Health::new(&self.handles).is_stalled();
-            time::sleep(RECHECK_AFTER).await;
+            let earliest = Instant::now() + RECHECK_AFTER;
+            let due = if is_done { ticks::next(CHECK_INTERVAL) } else { time::sleep(2 * RECHECK_AFTER) };
             tokio::select! {
-                () = time::sleep(if is_done { CHECK_INTERVAL } else { RECHECK_AFTER }) => {}
+                () = due => {}
                 () = self.connections.next_end() => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = links.changed() => {}
                 Ok(()) = leadership.changed() => {}
             }
+            time::sleep_until(earliest).await;
         }
     }
 

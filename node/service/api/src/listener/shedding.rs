@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::MutexGuard, time::Duration};
 
 use skein_node_env::{
     lock::Mutex,
+    ticks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 use skein_node_peer::{ClusterHealth, Shedding, Symptom, Verdict};
@@ -82,7 +83,7 @@ impl ShedWatch {
             tokio::select! {
                 Ok(()) = cluster.changed() => {}
                 Ok(()) = peers.changed() => {}
-                () = time::sleep(CHECK_INTERVAL) => {}
+                () = ticks::next(CHECK_INTERVAL) => {}
             }
         }
     }

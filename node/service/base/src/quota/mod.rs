@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
 use skein_node_core::broker::{Access, LimitUsage, Quota};
-use skein_node_env::telemetry::Metrics;
+use skein_node_env::{telemetry::Metrics, ticks};
 use skein_proto::{
     ids::{NamespaceId, UserId},
     schema::node::{Reason, ShardUsageRequest, ShardUsageResponse},
@@ -173,7 +173,7 @@ impl Quotas {
         let stored = async {
             loop {
                 self.stored.measure(&access()).await;
-                time::sleep(MEASURE_EVERY).await;
+                ticks::next(MEASURE_EVERY).await;
             }
         };
         tokio::join!(rates, stored);
