@@ -6,6 +6,7 @@ mod bad_days;
 mod catch_up;
 mod exactly_once;
 mod growth;
+mod idle;
 mod kafka_transactions;
 mod log_space;
 mod lost_quorums;
