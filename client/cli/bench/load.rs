@@ -8,7 +8,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    thread,
     time::{Duration, Instant},
 };
 
@@ -22,10 +21,8 @@ use super::{
     latency::SharedLatency,
     shape::Shape,
     tally::SequenceSet,
+    timer::Timer,
 };
-
-/// The longest that [`sleep_precisely`] blocks a thread. The program cannot exit during that time.
-const BLOCKING_SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// Counts over all producers and consumers so far.
 #[derive(Debug)]
@@ -161,16 +158,19 @@ pub(super) async fn publish(
     let mut published = ProducerStats { producer: index, shape, ..ProducerStats::default() };
     let mut waiting: VecDeque<(Confirm, Stamp)> = VecDeque::new();
     let mut sequence = 0;
+    let mut timer = interval.map(|_| Timer::for_producer(index));
     'publishing: while *publishing.borrow() {
         while waiting.len() >= window {
             wait_for_first(&mut waiting, &mut published, &counters).await;
         }
-        let mut timer = pin!(sleep_precisely(due));
-        while interval.is_some() && due > Instant::now() {
-            tokio::select! {
-                () = &mut timer => break,
-                () = wait_for_first(&mut waiting, &mut published, &counters), if !waiting.is_empty() => {}
-                _ = publishing.changed() => break 'publishing,
+        if let Some(timer) = &mut timer {
+            let mut sleep = pin!(timer.sleep_until(due));
+            while due > Instant::now() {
+                tokio::select! {
+                    () = &mut sleep => break,
+                    () = wait_for_first(&mut waiting, &mut published, &counters), if !waiting.is_empty() => {}
+                    _ = publishing.changed() => break 'publishing,
+                }
             }
         }
         // At a fixed rate, latency counts from the due time, even if a full window delays the message. Otherwise it
@@ -190,17 +190,6 @@ pub(super) async fn publish(
     // Failures are already counted, so the result of closing adds nothing.
     let _ = producer.close().await;
     Ok(published)
-}
-
-/// Sleeps on a blocking thread for the last part. Tokio's timer ticks once a millisecond: messages would be sent late
-/// and in bursts, and the delay would count as latency.
-async fn sleep_precisely(due: Instant) {
-    let left = move || due.saturating_duration_since(Instant::now());
-    if let Some(coarse) = left().checked_sub(BLOCKING_SLEEP_MAX) {
-        tokio::time::sleep(coarse).await;
-    }
-    // This fails only when the runtime shuts down.
-    let _ = tokio::task::spawn_blocking(move || thread::sleep(left())).await;
 }
 
 /// Waits for the oldest confirm, and records all that have arrived. Cancel safe.

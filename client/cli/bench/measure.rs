@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use skein_client::{Client, ClientBuilder, Consumer, Producer};
+use skein_client::{Client, ClientBuilder, Consumer, Producer, Topology};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -16,6 +16,7 @@ use super::{
     load::{self, ConsumerStats, Counters, ProducerConfig, ProducerStats},
     processes::Processes,
     queues::Queues,
+    replication::Scrape,
     report::Report,
     tally::Verdict,
     tell_phase,
@@ -78,7 +79,13 @@ async fn client(builder: &ClientBuilder, shared: &Client, args: &BenchArgs) -> a
     connected.context("a client cannot connect; each needs a file descriptor for every node, see ulimit -n")
 }
 
-pub(super) async fn measure(clients: Clients, args: &BenchArgs, output: &Output) -> anyhow::Result<Report> {
+/// Reads the metrics of the nodes in `topology`, if there is one.
+pub(super) async fn measure(
+    clients: Clients,
+    topology: Option<&Topology>,
+    args: &BenchArgs,
+    output: &Output,
+) -> anyhow::Result<Report> {
     let mut processes = Processes::new(&args.pids)?;
     let mut load = Load::start(clients, args);
     tell_phase("warming up", output)?;
@@ -86,11 +93,17 @@ pub(super) async fn measure(clients: Clients, args: &BenchArgs, output: &Output)
         () = time::sleep(args.warmup) => {}
         () = interrupted() => bail!("interrupted before anything was measured"),
     }
+    // The scrapes lie outside the measured time, so that their own cost does not count.
+    let first_scrape = Scrape::read(topology, &load.counters).await;
     let before = processes.sample().context("cannot read the processes given by --pids")?;
     let (started, warmed_up) = (Instant::now(), load.counters.begin_measuring());
     tell_each_second(&load.counters, &mut processes, started, args.seconds, output).await?;
     let (measured_for, counts) = (started.elapsed(), load.counters.snapshot().since(warmed_up));
     let after = processes.sample()?;
+    let replication = match first_scrape {
+        Some(first) => Scrape::read(topology, &load.counters).await.map(|last| last.since(&first)),
+        None => None,
+    };
 
     load.publishing.send_replace(false);
     tell_phase("waiting for the messages in flight", output)?;
@@ -117,6 +130,7 @@ pub(super) async fn measure(clients: Clients, args: &BenchArgs, output: &Output)
         failed_count: published.iter().map(|published| published.failed_count).sum(),
         failure: published.into_iter().find_map(|published| published.failure),
         usage: (!args.pids.is_empty()).then(|| processes.usage(&before, &after)),
+        replication: replication.unwrap_or_default(),
         body_bytes: args.size,
         replayed: None,
     })

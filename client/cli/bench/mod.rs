@@ -7,9 +7,11 @@ mod measure;
 mod processes;
 mod queues;
 mod replay;
+mod replication;
 mod report;
 mod shape;
 mod tally;
+mod timer;
 
 use std::time::Duration;
 
@@ -92,7 +94,9 @@ pub(crate) struct BenchArgs {
     /// share theirs, and so do all consumers.
     #[arg(long)]
     connection_per_client: bool,
-    /// Process ids of brokers on this machine, to measure their CPU, memory and disk writes.
+    /// Process ids of brokers on this machine, to measure their CPU, memory, disk writes and sleeps, and the TCP
+    /// segments of their network namespace. Raft entries and durable writes are counted too, if all nodes serve their
+    /// metrics without TLS or a login.
     #[arg(long, value_delimiter = ',', value_name = "PID,...")]
     pids: Vec<u32>,
     /// At the end, read everything with one consumer per queue; messages that were acked before are kept for that.
@@ -154,7 +158,8 @@ async fn set_up_and_measure(
         clients = set_up => clients?,
         () = interrupted() => bail!("interrupted before anything was measured"),
     };
-    let mut report = measure::measure(clients, args, output).await?;
+    let topology = if args.pids.is_empty() { None } else { client.topology().await.ok() };
+    let mut report = measure::measure(clients, topology.as_ref(), args, output).await?;
     if args.replay {
         report.replayed =
             Some(replay::replay(&builder.clone().connect().await?, &queues.names, args.credit).await?);

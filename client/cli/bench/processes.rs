@@ -1,6 +1,6 @@
-//! Measures CPU, memory and disk writes of the broker processes, read from `/proc`.
+//! Measures CPU, memory, disk writes, sleeps and TCP segments of the broker processes, read from `/proc`.
 
-use std::{fs, io, time::Duration};
+use std::{collections::BTreeMap, fs, io, path::PathBuf, time::Duration};
 
 use anyhow::Context;
 
@@ -8,10 +8,14 @@ use anyhow::Context;
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// The processes that are watched.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Processes {
     pids: Vec<u32>,
     rss_bytes_max: u64,
+    /// The sleeps of each thread at the last sample. The kernel's count ends with its thread.
+    thread_sleeps: BTreeMap<PathBuf, u64>,
+    /// The sleeps of all threads that were ever sampled.
+    sleep_count: u64,
 }
 
 /// The usage of all processes together at one moment. Processes that have died count as zero.
@@ -20,6 +24,8 @@ pub(super) struct Sample {
     cpu: Duration,
     rss_bytes: u64,
     written_bytes: u64,
+    sleep_count: Option<u64>,
+    segment_count: Option<u64>,
 }
 
 /// The resource usage of the processes between two moments.
@@ -29,6 +35,10 @@ pub(super) struct Usage {
     /// The peak observed memory use of all processes together.
     pub(super) rss_bytes_max: u64,
     pub(super) written_bytes: u64,
+    /// Voluntary context switches; `None` if they cannot be read.
+    pub(super) sleep_count: Option<u64>,
+    /// TCP segments that any process has sent in the same network namespaces; `None` if they cannot be read.
+    pub(super) segment_count: Option<u64>,
 }
 
 impl Processes {
@@ -36,7 +46,7 @@ impl Processes {
         for pid in pids {
             Sample::read(*pid).with_context(|| format!("process {pid} cannot be watched"))?;
         }
-        Ok(Self { pids: pids.to_vec(), rss_bytes_max: 0 })
+        Ok(Self { pids: pids.to_vec(), ..Self::default() })
     }
 
     /// Returns the current usage of all processes together. Those that are gone are skipped.
@@ -53,15 +63,31 @@ impl Processes {
             sum.written_bytes += sample.written_bytes;
         }
         self.rss_bytes_max = self.rss_bytes_max.max(sum.rss_bytes);
+        sum.sleep_count = self.add_sleeps(thread_sleeps(&self.pids));
+        sum.segment_count = segment_count(&self.pids);
         Ok(sum)
     }
 
     pub(super) fn usage(&self, before: &Sample, after: &Sample) -> Usage {
+        let grown = |from: Option<u64>, to: Option<u64>| to?.checked_sub(from?);
         Usage {
             cpu: after.cpu.saturating_sub(before.cpu),
             rss_bytes_max: self.rss_bytes_max,
             written_bytes: after.written_bytes.saturating_sub(before.written_bytes),
+            sleep_count: grown(before.sleep_count, after.sleep_count),
+            segment_count: grown(before.segment_count, after.segment_count),
         }
+    }
+
+    fn add_sleeps(&mut self, threads: BTreeMap<PathBuf, u64>) -> Option<u64> {
+        if threads.is_empty() {
+            return None;
+        }
+        for (thread, count) in &threads {
+            self.sleep_count += count.saturating_sub(self.thread_sleeps.get(thread).copied().unwrap_or(0));
+        }
+        self.thread_sleeps = threads;
+        Some(self.sleep_count)
     }
 }
 
@@ -71,8 +97,34 @@ impl Sample {
         let ticks = cpu_ticks(&read("stat")?).context("stat looks different than expected")?;
         let rss_kib = field(&read("status")?, "VmRSS:").context("status has no VmRSS")?;
         let written_bytes = field(&read("io")?, "write_bytes:").context("io has no write_bytes")?;
-        Ok(Self { cpu: CLOCK_TICK * ticks, rss_bytes: rss_kib << 10, written_bytes })
+        Ok(Self { cpu: CLOCK_TICK * ticks, rss_bytes: rss_kib << 10, written_bytes, ..Self::default() })
     }
+}
+
+fn thread_sleeps(pids: &[u32]) -> BTreeMap<PathBuf, u64> {
+    let folders = pids.iter().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).ok());
+    let counts = folders.flatten().filter_map(|thread| {
+        let path = thread.ok()?.path();
+        let status = fs::read_to_string(path.join("status")).ok()?;
+        Some((path, field(&status, "voluntary_ctxt_switches:")?))
+    });
+    counts.collect()
+}
+
+fn segment_count(pids: &[u32]) -> Option<u64> {
+    let mut by_namespace = BTreeMap::new();
+    for pid in pids {
+        let snmp = fs::read_to_string(format!("/proc/{pid}/net/snmp")).ok()?;
+        by_namespace.insert(fs::read_link(format!("/proc/{pid}/ns/net")).ok()?, sent_segments(&snmp)?);
+    }
+    Some(by_namespace.values().sum())
+}
+
+/// Each protocol has a line of names, and then one of values.
+fn sent_segments(snmp: &str) -> Option<u64> {
+    let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_ascii_whitespace);
+    let column = lines.next()?.position(|name| name == "OutSegs")?;
+    lines.next()?.nth(column)?.parse().ok()
 }
 
 /// Returns the sum of utime and stime, fields 14 and 15. The name in field 2 may contain anything, so counting starts
@@ -112,10 +164,23 @@ mod tests {
     }
 
     #[test]
+    fn segments_are_found_by_their_column() {
+        assert_eq!(sent_segments("Ip: A\nIp: 1\nTcp: InSegs OutSegs InErrs\nTcp: 5 7 0\n"), Some(7));
+        assert_eq!(sent_segments("Tcp: InSegs\nTcp: 5\n"), None);
+    }
+
+    #[test]
+    fn the_sleeps_of_a_thread_that_has_ended_still_count() {
+        let mut processes = Processes::default();
+        assert_eq!(processes.add_sleeps(BTreeMap::from([("1".into(), 10), ("2".into(), 100)])), Some(110));
+        assert_eq!(processes.add_sleeps(BTreeMap::from([("1".into(), 15), ("3".into(), 1)])), Some(116));
+    }
+
+    #[test]
     fn this_process_uses_memory_and_a_dead_one_nothing() {
         let mut processes = Processes::new(&[std::process::id()]).unwrap();
         assert!(processes.sample().unwrap().rss_bytes > 0);
-        let mut gone = Processes { pids: vec![u32::MAX], rss_bytes_max: 0 };
+        let mut gone = Processes { pids: vec![u32::MAX], ..Processes::default() };
         assert_eq!(gone.sample().unwrap(), Sample::default());
         let refused = Processes::new(&[u32::MAX]).unwrap_err();
         assert!(format!("{refused:#}").starts_with("process 4294967295 cannot be watched: "), "{refused:#}");

@@ -5,14 +5,17 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skein_client::ConfirmError;
 
-use super::{latency::Latency, load::Counts, processes::Usage, replay::ReplayStats, tally::Verdict};
+use super::{
+    latency::Latency, load::Counts, processes::Usage, replay::ReplayStats, replication::Replication,
+    tally::Verdict,
+};
 use crate::output::table;
 
 /// A load below this fraction of `--rate` was limited by more than the timer's precision.
 const RATE_REACHED_MIN: f64 = 0.9;
 
 /// The JSON keys that the table shows beside rates and latencies, with their labels and units.
-const FIGURES: [(&str, &str, &str); 9] = [
+const FIGURES: [(&str, &str, &str); 13] = [
     ("gap_ms_max", "longest gap in confirms", " ms"),
     ("failed", "not confirmed", ""),
     ("lost", "lost", ""),
@@ -20,6 +23,10 @@ const FIGURES: [(&str, &str, &str); 9] = [
     ("broker_cpu_us_per_msg", "brokers' CPU", " µs a message"),
     ("broker_rss_mib", "brokers' memory", " MiB"),
     ("written_per_payload", "written to disk", " times the bodies"),
+    ("entries_per_msg", "Raft entries", " a message"),
+    ("durable_writes_per_msg", "durable writes", " a message"),
+    ("tcp_segments_per_msg", "TCP segments", " a message"),
+    ("broker_sleeps_per_msg", "brokers' sleeps", " a message"),
     ("replayed_per_s", "replay", " messages/s"),
     ("replayed_mb_per_s", "replay", " MB/s"),
 ];
@@ -40,6 +47,7 @@ pub(super) struct Report {
     pub(super) failure: Option<ConfirmError>,
     /// `None` if no processes were given.
     pub(super) usage: Option<Usage>,
+    pub(super) replication: Replication,
     pub(super) body_bytes: usize,
     /// `None` if there was no replay.
     pub(super) replayed: Option<ReplayStats>,
@@ -72,6 +80,20 @@ impl Report {
                 json!(rounded(usage.cpu.as_secs_f64() * 1e6 / confirmed_count, 3));
             value["broker_rss_mib"] = json!(rounded(usage.rss_bytes_max as f64 / (1 << 20) as f64, 1));
             value["written_per_payload"] = json!(rounded(usage.written_bytes as f64 / payload_bytes, 3));
+            let per_message = |count: Option<u64>| {
+                count.filter(|_| self.counts.confirmed_count > 0).map(|count| count as f64 / confirmed_count)
+            };
+            for (key, figure) in [
+                ("entries_per_msg", self.replication.entries),
+                ("durable_writes_per_msg", self.replication.writes),
+                ("tcp_segments_per_msg", per_message(usage.segment_count)),
+                ("broker_sleeps_per_msg", per_message(usage.sleep_count)),
+            ] {
+                if let Some(figure) = figure {
+                    // Thousands of messages can share an entry.
+                    value[key] = json!(rounded(figure, if figure < 0.1 { 6 } else { 3 }));
+                }
+            }
         }
         if let Some(ReplayStats { messages, body_bytes, took }) = self.replayed {
             let seconds = took.as_secs_f64();
@@ -159,7 +181,10 @@ mod tests {
                 cpu: Duration::from_millis(4),
                 rss_bytes_max: 3 << 20,
                 written_bytes: 310_000,
+                sleep_count: Some(6_500),
+                segment_count: None,
             }),
+            replication: Replication { entries: Some(0.000_25), writes: None },
             body_bytes: 100,
             replayed: Some(ReplayStats {
                 messages: 500,
@@ -202,6 +227,15 @@ mod tests {
         let value = report().to_json();
         assert_eq!((&value["replayed_per_s"], &value["replayed_mb_per_s"]), (&json!(2_000.0), &json!(200.0)));
         assert!(Report { replayed: None, ..report() }.to_json().get("replayed").is_none());
+    }
+
+    #[test]
+    fn counters_that_could_not_be_read_are_absent() {
+        let (value, text) = (report().to_json(), report().to_text());
+        assert_eq!(value["entries_per_msg"], 0.000_25);
+        assert_eq!(value["broker_sleeps_per_msg"], 6.5);
+        assert_eq!([value.get("durable_writes_per_msg"), value.get("tcp_segments_per_msg")], [None, None]);
+        assert!(text.contains("6.5 a message") && !text.contains("TCP"), "{text}");
     }
 
     #[test]

@@ -249,9 +249,12 @@ async fn a_measurement_ends_with_its_figures() {
         "acked_per_s",
         "broker_cpu_us_per_msg",
         "broker_rss_mib",
+        "tcp_segments_per_msg",
+        "broker_sleeps_per_msg",
     ] {
         assert!(figures[positive].as_f64().unwrap() > 0.0, "{positive}: {figures}");
     }
+    assert!(figures.get("entries_per_msg").is_none(), "these nodes serve no metrics: {figures}");
     assert!(figures["confirm_ms"]["p50"].as_f64().unwrap() > 0.0, "{figures}");
     assert_eq!(cluster.shared.state().queues.len(), 1, "the queues of a measurement are deleted");
 }

@@ -5,13 +5,14 @@
 mod client;
 mod queues;
 mod roles;
+#[path = "../../../../client/cli/bench/timer.rs"]
+mod timer;
 
 use std::{
     collections::VecDeque,
     net::SocketAddr,
     num::{NonZeroU32, NonZeroUsize},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    thread,
     time::Duration,
 };
 
@@ -20,7 +21,7 @@ use bytes::Bytes;
 use clap::Parser;
 use tokio::{
     io::AsyncReadExt as _,
-    task::{self, JoinHandle, JoinSet},
+    task::JoinSet,
     time::{self, Instant},
 };
 
@@ -28,6 +29,7 @@ use self::{
     client::Client,
     queues::Queues,
     roles::{Consumer, Publisher},
+    timer::Timer,
 };
 
 /// How long to wait for a confirm after the measured span. A failover takes less.
@@ -158,7 +160,7 @@ async fn start(arguments: &Arguments, tally: &SharedTally) -> Result<JoinSet<Res
         // Publishers are staggered, so that messages do not come in bursts.
         let step = arguments.rate.map(|rate| Duration::from_secs(1) / rate.get());
         let pace = step.map(|step| Pace { due: started + step * index, interval: step * count });
-        tasks.spawn(publish(client, arguments.window, pace, tally.clone()));
+        tasks.spawn(publish(client, index, arguments.window, pace, tally.clone()));
     }
     Ok(tasks)
 }
@@ -201,13 +203,14 @@ async fn measure(arguments: &Arguments, tally: &SharedTally) -> Result<serde_jso
 
 async fn publish(
     mut client: Publisher,
+    index: u32,
     window: usize,
     mut pace: Option<Pace>,
     tally: SharedTally,
 ) -> Result<()> {
     // When each message from `first` on was due; `None` once it is confirmed.
     let (mut sent, mut first) = (VecDeque::new(), 0);
-    let mut timer = None;
+    let mut timer = Timer::for_producer(index);
     loop {
         let now = Instant::now();
         while sent.len() < window && pace.is_none_or(|pace| pace.due <= now) {
@@ -218,9 +221,8 @@ async fn publish(
         client.send().await?;
         match pace.filter(|_| sent.len() < window) {
             Some(pace) => {
-                let sleeping = timer.get_or_insert_with(|| sleep_precisely(pace.due));
                 tokio::select! {
-                    _ = sleeping => timer = None,
+                    () = timer.sleep_until(pace.due.into_std()) => {}
                     received = client.receive() => received?,
                 }
             }
@@ -237,11 +239,6 @@ async fn publish(
             first += 1;
         }
     }
-}
-
-/// Tokio's timer ticks once a millisecond: messages would go late and in bursts, and the delay would count as latency.
-fn sleep_precisely(due: Instant) -> JoinHandle<()> {
-    task::spawn_blocking(move || thread::sleep(due.saturating_duration_since(Instant::now())))
 }
 
 async fn consume(mut client: Consumer, tally: SharedTally) -> Result<()> {
