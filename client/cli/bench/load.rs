@@ -11,8 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::OptionFuture;
-use skein_client::{Confirm, ConfirmError, Consumer, DeliveryBatch, Producer, Settled};
+use skein_client::{Confirm, ConfirmError, Consumer, DeliveryBatch, Producer};
 use skein_proto::runtime::WhenWoken;
 use tokio::sync::watch;
 
@@ -247,8 +246,6 @@ pub(super) async fn consume(
     mut consuming: watch::Receiver<bool>,
 ) -> anyhow::Result<ConsumerStats> {
     let mut consumed = ConsumerStats::default();
-    // Answers come in order, so only the oldest is waited for.
-    let mut acks: VecDeque<(Settled, u64)> = VecDeque::new();
     let mut stopped = WhenWoken::new(async move { drop(consuming.wait_for(|consuming| !consuming).await) });
     loop {
         tokio::select! {
@@ -257,11 +254,9 @@ pub(super) async fn consume(
                 let count = u64::from(batch.message_count());
                 consumed.on_batch(&batch, index, producer_count, &counters)?;
                 counters.received_count.fetch_add(count, Ordering::Relaxed);
-                acks.push_back((batch.ack(), count));
-            }
-            Some(answer) = OptionFuture::from(acks.front_mut().map(|(ack, _)| ack)) => {
-                let acked_count = acks.pop_front().filter(|_| answer.is_ok()).map_or(0, |(_, count)| count);
-                counters.acked_count.fetch_add(acked_count, Ordering::Relaxed);
+                // Like a worker, do not keep the answer: the ack may then share an entry with the next publish.
+                drop(batch.ack());
+                counters.acked_count.fetch_add(count, Ordering::Relaxed);
             }
             () = &mut stopped => break,
         }
