@@ -1,7 +1,10 @@
 //! Encodes a response in the version of its request.
 
+mod fetch;
+
 use bytes::{BufMut as _, BytesMut};
 
+pub use self::fetch::encode_fetch_response;
 use crate::{
     AnyResponse, Header, Response, StrBytes, Uuid,
     messages::{
@@ -74,7 +77,7 @@ fn write_frame(header: &Header, response: &mut AnyResponse, out: &mut BytesMut) 
 fn fit(response: &mut Response, version: i16) {
     match response {
         Response::Produce(body) if version < 10 => fit_produce(body),
-        Response::Fetch(body) if version < 16 => fit_fetch(body, version),
+        Response::Fetch(body) => fit_fetch(body, version),
         Response::ListOffsets(body) if version < 4 => {
             for partition in body.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
                 partition.leader_epoch = -1;
@@ -136,7 +139,9 @@ fn fit_produce(body: &mut ProduceResponse) {
 }
 
 fn fit_fetch(body: &mut FetchResponse, version: i16) {
-    body.node_endpoints.clear();
+    if version < 16 {
+        body.node_endpoints.clear();
+    }
     if version < 7 {
         body.session_id = 0;
     }

@@ -12,6 +12,8 @@ mod newer;
 pub mod records;
 mod refusals;
 mod shape;
+#[doc(hidden)]
+pub mod spliced;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod testing;
@@ -21,6 +23,8 @@ mod tests;
 pub use kafka_protocol::{ResponseError, messages, protocol::StrBytes};
 pub use uuid::Uuid;
 
+#[doc(hidden)]
+pub use self::encode::encode_fetch_response;
 pub use self::{
     apis::{AnyRequest, AnyResponse, Request, Response, all_api_versions, api_versions},
     decode::{DecodeError, Extent, Header, Malformed, decode_any_request, decode_request, extent},

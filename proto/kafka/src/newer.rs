@@ -99,6 +99,6 @@ const fn string_bytes(text: &str) -> usize {
 }
 
 /// Returns the size of the varint that holds a length plus one.
-const fn length_bytes(length: usize) -> usize {
+pub(crate) const fn length_bytes(length: usize) -> usize {
     (length + 1).ilog2() as usize / 7 + 1
 }

@@ -7,6 +7,7 @@ mod conversion;
 mod reference;
 mod requests;
 mod responses;
+mod splicing;
 
 use proptest::test_runner::{Config, RngSeed};
 
