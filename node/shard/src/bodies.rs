@@ -18,7 +18,10 @@ use skein_node_raft::{
     RaftGroup,
     archive::{ColdError, ColdReader},
 };
-use skein_node_storage::log::{Log, Part, ReadError, RetainedEntry};
+use skein_node_storage::{
+    buffers::{BufferPool, BufferSlice},
+    log::{Log, Part, ReadError, RetainedEntry},
+};
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
     limits::BATCH_BYTES_MAX,
@@ -176,12 +179,13 @@ impl Bodies {
     /// Reads whole blocks as they are stored, in one pass over the log. Where that fails, [`BodyReader::read_stored`]
     /// has the block repaired, or tells the reason.
     #[doc(hidden)]
-    pub async fn read_blocks(&self, slices: &[BlockSlice]) -> Vec<Option<Bytes>> {
+    pub async fn read_blocks(&self, pool: BufferPool, slices: &[BlockSlice]) -> Vec<Option<BufferSlice>> {
         if slices.is_empty() {
             return Vec::new();
         }
         let (log, shard, (parts, places)) = (self.log.clone(), self.group.shard(), in_log_order(slices));
-        let read = self.in_slot(move || log.read_parts(shard, &parts)).await;
+        pool.keep_alive();
+        let read = self.in_slot(move || log.read_parts_into(&pool, shard, &parts)).await;
         let mut blocks = vec![None; slices.len()];
         places.into_iter().zip(read).for_each(|(place, block)| blocks[place] = block);
         blocks

@@ -55,6 +55,8 @@ pub use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};
 pub use skein_node_core::dispatch::ConsumerOptions;
 #[doc(hidden)]
+pub use skein_node_storage::buffers::{BufferPool, BufferSlice};
+#[doc(hidden)]
 pub use unacked::{ReportedErrors, Resolution, UnackedMessage};
 
 /// The former name of [`GroupUpdates`].

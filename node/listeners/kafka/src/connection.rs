@@ -16,7 +16,7 @@ use skein_kafka::{
 };
 use skein_node_config::KafkaConfig;
 use skein_node_service::{
-    Charge, ListedConnection, RequestContext, Service,
+    ListedConnection, RequestContext, Service,
     kafka::{Fetcher, QuotaClient, Traffic},
 };
 use skein_proto::schema::node::ClientProtocol;
@@ -30,7 +30,7 @@ use super::{
     call::Call,
     closing::Closing,
     dispatch::{self, DecodedFrame},
-    frames::{Frame, FrameMemory, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
+    frames::{Frame, FrameMemory, IDLE_MAX, Reader, Records, SMALL_BYTES_MAX, Writer},
     memory::{Allowance, AnswerCharge},
     produce,
     ranks::Rank,
@@ -83,7 +83,7 @@ enum PendingRequest<'a> {
 
 #[allow(clippy::large_enum_variant, reason = "nearly all are responses")]
 enum Answer<'a> {
-    Response(Header, AnyResponse, Vec<Charge>, AnswerCharge<'a>),
+    Response(Header, AnyResponse, Records, AnswerCharge<'a>),
     /// The encoded response to a request that is not served.
     Refusal(Vec<u8>),
 }
@@ -226,8 +226,8 @@ impl<'a> Connection<'a> {
                 }
             };
             match served {
-                Ok(Some(Answer::Response(header, response, charges, charge))) => {
-                    writer.push_charged(&header, response, charges, charge).await?;
+                Ok(Some(Answer::Response(header, response, records, charge))) => {
+                    writer.push_charged(&header, response, records, charge).await?;
                 }
                 Ok(Some(Answer::Refusal(response))) => {
                     writer.push_raw(&response);
@@ -249,7 +249,7 @@ impl<'a> Connection<'a> {
                 if first_error(&response).is_some() {
                     self.close_if_lapsed()?;
                 }
-                Ok(Some(Answer::Response(header, response.into(), Vec::new(), charge)))
+                Ok(Some(Answer::Response(header, response.into(), Records::default(), charge)))
             }
             // Closing is the only way to make such a producer look for the leader again.
             PendingRequest::Proposed { outcome, .. } => {
@@ -264,15 +264,15 @@ impl<'a> Connection<'a> {
                 let (header, request) = match dispatch::decode(self.service, bytes)? {
                     DecodedFrame::Request(header, request) => (header, request),
                     DecodedFrame::Answered(header, response) => {
-                        return Ok(Some(Answer::Response(header, response, Vec::new(), charge)));
+                        return Ok(Some(Answer::Response(header, response, Records::default(), charge)));
                     }
                 };
                 self.refuse_delayed(&request, header.version)?;
                 let context = self.context.for_request();
                 let call = self.call(&header, &context, &charge);
-                let (response, charges) = charge.unless_refused(dispatch::serve(&call, request)).await?;
+                let (response, records) = charge.unless_refused(dispatch::serve(&call, request)).await?;
                 self.close_if_lapsed()?;
-                Ok(Some(Answer::Response(header, response, charges, charge)))
+                Ok(Some(Answer::Response(header, response, records, charge)))
             }
         }
     }

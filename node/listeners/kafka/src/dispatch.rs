@@ -6,18 +6,19 @@ use skein_kafka::{
     AnyRequest, AnyResponse, DecodeError, Header, Request, ResponseError, StrBytes,
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
-use skein_node_service::{Charge, Service};
+use skein_node_service::Service;
 
 use super::{
     acls,
     call::Call,
     configs,
     features::{self, api_versions},
-    fetch, groups, metadata, offsets, produce, quotas, replicas, share, share_offsets, topics, transactions,
-    users,
+    fetch,
+    frames::Records,
+    groups, metadata, offsets, produce, quotas, replicas, share, share_offsets, topics, transactions, users,
 };
 
-type Serving<'a> = BoxFuture<'a, (AnyResponse, Vec<Charge>)>;
+type Serving<'a> = BoxFuture<'a, (AnyResponse, Records)>;
 
 /// A frame that was decoded.
 pub(super) enum DecodedFrame {
@@ -55,9 +56,9 @@ pub(super) fn serve<'a>(call: &'a Call<'_>, request: AnyRequest) -> Serving<'a> 
         AnyRequest::TxnOffsetCommit(request) => boxed(groups::txn_offset_commit(call, request)),
         AnyRequest::ShareGroupHeartbeat(request) => boxed(groups::share_group_heartbeat(call, request)),
         AnyRequest::ShareGroupDescribe(request) => boxed(groups::share_group_describe(call, request)),
-        AnyRequest::ShareFetch(request) => {
-            share::fetch(call, request).map(|(response, charges)| (response.into(), charges)).boxed()
-        }
+        AnyRequest::ShareFetch(request) => share::fetch(call, request)
+            .map(|(response, charges)| (response.into(), Records { batches: Vec::new(), charges }))
+            .boxed(),
         AnyRequest::ShareAcknowledge(request) => boxed(share::acknowledge(call, request)),
         AnyRequest::DescribeShareGroupOffsets(request) => boxed(share_offsets::describe(call, request)),
         AnyRequest::AlterShareGroupOffsets(request) => boxed(share_offsets::alter(call, request)),
@@ -91,14 +92,14 @@ pub(super) fn serve<'a>(call: &'a Call<'_>, request: AnyRequest) -> Serving<'a> 
 }
 
 fn boxed<'a, R: Into<AnyResponse>>(handler: impl Future<Output = R> + Send + 'a) -> Serving<'a> {
-    handler.map(|response| (response.into(), Vec::new())).boxed()
+    handler.map(|response| (response.into(), Records::default())).boxed()
 }
 
 fn serve_basic<'a>(call: &'a Call<'_>, request: Request) -> Serving<'a> {
     let too_late = ResponseError::IllegalSaslState.code();
     match request {
         Request::Fetch(request) => {
-            fetch::fetch(call, request).map(|(response, charges)| (response.into(), charges)).boxed()
+            fetch::fetch(call, request).map(|(response, records)| (response.into(), records)).boxed()
         }
         Request::Produce(request) => boxed(produce::produce(call, request).then(|(response, _)| response)),
         Request::InitProducerId(request)

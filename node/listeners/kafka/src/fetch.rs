@@ -8,6 +8,7 @@ use skein_kafka::{
         FetchRequest, FetchResponse, TopicName,
         fetch_response::{FetchableTopicResponse, NodeEndpoint, PartitionData},
     },
+    spliced::Batches,
 };
 use skein_node_service::{
     Charge,
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 
 use super::{
     call::Call,
+    frames::Records,
     partitions::{Hints, read_code_of, topic_key},
     quotas,
     traffic::record_count,
@@ -32,8 +34,8 @@ const HINTS_FROM: i16 = 16;
 /// The last version that kafka-go and kafkajs know.
 const OLD_CLIENTS_UNTIL: i16 = 11;
 
-/// Returns the response, and its charges to the delivery budget, which last until it is written.
-pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchResponse, Vec<Charge>) {
+/// Returns the response, and the records that belong in it.
+pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchResponse, Records) {
     let is_by_id = call.version >= TOPIC_IDS_FROM;
     let count = request.topics.iter().map(|topic| topic.partitions.len()).sum();
     let (mut keys, mut froms) = (Vec::with_capacity(count), Vec::with_capacity(count));
@@ -57,7 +59,10 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
         Ok(bytes) => bytes,
         // It names no session, so the client begins a new one.
         Err(throttle) => {
-            return (FetchResponse::default().with_throttle_time_ms(quotas::millis(throttle)), Vec::new());
+            return (
+                FetchResponse::default().with_throttle_time_ms(quotas::millis(throttle)),
+                Records::default(),
+            );
         }
     };
     let limits = FetchLimits {
@@ -78,31 +83,37 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
         Ok(0) => {
             let (results, charge) = fetches.fetch(call.context, fetcher, named, limits, call.hurried()).await;
             let partitions = keys.iter().map(|key| (key.topic, key.index)).collect();
-            (response(call, partitions, results).await, vec![charge])
+            response(call, 0, partitions, results, charge).await
         }
         Ok(id) => {
             let fetching = fetches.fetch_in_session(call.context, fetcher, limits, call.hurried());
             let ((changed, results), charge) = Box::pin(fetching).await;
             let partitions = changed.iter().map(SessionPartition::key).collect();
-            (response(call, partitions, results).await.with_session_id(id), vec![charge])
+            response(call, id, partitions, results, charge).await
         }
-        Err(error) => (FetchResponse::default().with_error_code(error.code()), Vec::new()),
+        Err(error) => (FetchResponse::default().with_error_code(error.code()), Records::default()),
     }
 }
 
 async fn response(
     call: &Call<'_>,
+    session_id: i32,
     partitions: Vec<(TopicKey<'_>, i32)>,
     results: Vec<Result<FetchedRecords, PartitionError>>,
-) -> FetchResponse {
-    call.context.count_outbound(results.iter().flatten().map(|read| record_count(&read.batches)).sum());
+    charge: Charge,
+) -> (FetchResponse, Records) {
+    call.context.count_outbound(
+        results.iter().flatten().flat_map(|read| read.batches.unpatched()).map(record_count).sum(),
+    );
     let throttle =
         quotas::charge(call, Traffic::Fetch, results.iter().flatten().map(|read| read.batches.len()).sum());
     let mut hints = Hints::new(call.service, call.context, call.version >= HINTS_FROM, &results).await;
+    let mut records = Records { batches: Vec::with_capacity(results.len()), charges: vec![charge] };
     let (mut results, mut topics) = (results.into_iter(), Vec::new());
     for of_topic in partitions.chunk_by(|left, right| left.0 == right.0) {
         let data = of_topic.iter().zip(&mut results);
-        let data = data.map(|((_, index), result)| partition_data(*index, result, &mut hints));
+        let data =
+            data.map(|((_, index), result)| partition_data(*index, result, &mut hints, &mut records.batches));
         let answer = FetchableTopicResponse::default().with_partitions(data.collect());
         topics.push(match of_topic[0].0 {
             TopicKey::Name(name) => answer.with_topic(TopicName(StrBytes::from_string(name.to_owned()))),
@@ -112,26 +123,32 @@ async fn response(
     let endpoint = |(id, host, port, rack): (i32, _, _, _)| {
         NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port).with_rack(rack)
     };
-    FetchResponse::default()
+    let response = FetchResponse::default()
+        .with_session_id(session_id)
         .with_throttle_time_ms(quotas::millis(throttle))
         .with_responses(topics)
-        .with_node_endpoints(hints.endpoints().map(endpoint).collect())
+        .with_node_endpoints(hints.endpoints().map(endpoint).collect());
+    (response, records)
 }
 
+/// Appends the partition's batches to `records`, and returns the rest.
 fn partition_data(
     index: i32,
     result: Result<FetchedRecords, PartitionError>,
     hints: &mut Hints,
+    records: &mut Vec<Batches>,
 ) -> PartitionData {
     let mut data = PartitionData::default().with_partition_index(index).with_high_watermark(-1);
     match result {
         Ok(FetchedRecords { start, stable, end, batches, follower }) => {
             // The list of aborted transactions stays empty: a reader of committed records is never sent others.
             (data.high_watermark, data.last_stable_offset) = (end.cast_signed(), stable.cast_signed());
-            (data.log_start_offset, data.records) = (start.cast_signed(), Some(batches));
+            data.log_start_offset = start.cast_signed();
+            records.push(batches);
             data.preferred_read_replica = follower.unwrap_or(-1).into();
         }
         Err(error) => {
+            records.push(Batches::default());
             data.error_code = read_code_of(&error);
             if let Some(leader) = hints.leader_after(&error) {
                 data.current_leader.leader_id = leader.broker.into();

@@ -1,9 +1,13 @@
 //! Reads and writes the frames of a connection, within the node's memory for large ones.
 
-use std::time::Duration;
+use std::{io::IoSlice, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use skein_kafka::{AnyResponse, Header, messages::ApiKey};
+use skein_kafka::{
+    AnyResponse, Header, Response,
+    messages::ApiKey,
+    spliced::{Batches, SplicedBuffer},
+};
 use skein_node_service::Charge;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
@@ -32,6 +36,9 @@ const PREFIX_BYTES: usize = 4 + 2;
 /// The minimum buffer capacity for a read.
 const READ_BYTES_MIN: usize = 512;
 
+/// The most slices of one write: 2 MiB with Kafka's default batches. TLS looks at them all for each 64 KiB.
+const WRITE_SLICES_MAX: usize = 256;
+
 /// A node's memory for large requests, in bytes, and for answers. Records count towards the delivery budget instead.
 pub(super) struct FrameMemory {
     requests: Semaphore,
@@ -55,10 +62,19 @@ pub(super) struct Reader<'a, R> {
     returned: Option<Frame<'a>>,
 }
 
+/// The records of a response.
+#[derive(Default)]
+pub(super) struct Records {
+    /// For each partition of a Fetch. Other responses contain their batches.
+    pub(super) batches: Vec<Batches>,
+    /// Their charges to the delivery budget, which last until they are written.
+    pub(super) charges: Vec<Charge>,
+}
+
 /// The responses of a connection.
 pub(super) struct Writer<'a, W> {
     socket: W,
-    buffer: BytesMut,
+    out: SplicedBuffer,
     memory: &'a FrameMemory,
     /// The buffered records' charges to the delivery budget.
     charges: Vec<Charge>,
@@ -157,18 +173,13 @@ impl<'a, R: AsyncRead + Unpin> Reader<'a, R> {
 
 impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
     pub(super) fn new(socket: W, memory: &'a FrameMemory) -> Self {
-        Self { socket, buffer: BytesMut::new(), memory, charges: Vec::new() }
+        Self { socket, out: SplicedBuffer::default(), memory, charges: Vec::new() }
     }
 
     /// Like [`Self::push_charged`], for a response that was too small to be charged while it was built.
-    pub(super) async fn push(
-        &mut self,
-        header: &Header,
-        response: AnyResponse,
-        charges: Vec<Charge>,
-    ) -> Result<(), Closing> {
+    pub(super) async fn push(&mut self, header: &Header, response: AnyResponse) -> Result<(), Closing> {
         let allowance = self.memory.answers.allowance();
-        Box::pin(self.push_charged(header, response, charges, allowance.charge(&[]).await?)).await
+        Box::pin(self.push_charged(header, response, Records::default(), allowance.charge(&[]).await?)).await
     }
 
     /// Buffers a response, and flushes if the buffer is large.
@@ -176,41 +187,52 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
         &mut self,
         header: &Header,
         response: AnyResponse,
-        charges: Vec<Charge>,
+        Records { batches, charges }: Records,
         charge: AnswerCharge<'_>,
     ) -> Result<(), Closing> {
-        skein_kafka::encode_any_response(header, response, &mut self.buffer)?;
+        match response {
+            AnyResponse::Basic(Response::Fetch(body)) => {
+                skein_kafka::encode_fetch_response(header, body, batches, &mut self.out)?;
+            }
+            other => skein_kafka::encode_any_response(header, other, &mut self.out.buffer)?,
+        }
         let is_charged = !charges.is_empty();
         self.charges.extend(charges);
-        if self.buffer.len() <= SMALL_BYTES_MAX {
+        if self.out.len() <= SMALL_BYTES_MAX {
             return Ok(());
         }
-        charge.settle(if is_charged { 0 } else { self.buffer.len() })?;
+        charge.settle(if is_charged { 0 } else { self.out.len() })?;
         self.flush().await?;
-        self.buffer = BytesMut::new();
+        self.out = SplicedBuffer::default();
         Ok(())
     }
 
     /// Adds a frame that is encoded already, or a bare message of the first version of SASL.
     pub(super) fn push_raw(&mut self, bytes: &[u8]) {
-        self.buffer.extend_from_slice(&permits(bytes.len()).to_be_bytes());
-        self.buffer.extend_from_slice(bytes);
+        self.out.buffer.extend_from_slice(&permits(bytes.len()).to_be_bytes());
+        self.out.buffer.extend_from_slice(bytes);
     }
 
     pub(super) async fn flush(&mut self) -> Result<(), Closing> {
-        if self.buffer.is_empty() {
+        if self.out.is_empty() {
             return Ok(());
         }
-        let mut rest = &self.buffer[..];
+        let mut slices = self.out.io_slices();
+        let mut rest = &mut slices[..];
         // A Java consumer reads only while its application polls. If memory is short, the delivery budget evicts it.
         let limit = if self.charges.is_empty() { 6 * STALL_MAX } else { IDLE_MAX };
         while !rest.is_empty() {
-            let written =
-                time::timeout(limit, self.socket.write(rest)).await.map_err(|_| Closing::Stalled)??;
-            rest = rest.get(written..).filter(|_| written > 0).ok_or(Closing::Ended)?;
+            let written = match rest.len().min(WRITE_SLICES_MAX) {
+                1 => time::timeout(limit, self.socket.write(&rest[0])).await,
+                count => time::timeout(limit, self.socket.write_vectored(&rest[..count])).await,
+            };
+            match written.map_err(|_| Closing::Stalled)?? {
+                0 => return Err(Closing::Ended),
+                bytes => IoSlice::advance_slices(&mut rest, bytes),
+            }
         }
         time::timeout(limit, self.socket.flush()).await.map_err(|_| Closing::Stalled)??;
-        self.buffer.clear();
+        self.out.clear();
         self.charges.clear();
         Ok(())
     }
@@ -218,6 +240,13 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
 
 #[cfg(test)]
 mod tests {
+    use skein_kafka::{
+        StrBytes,
+        messages::{
+            FetchResponse,
+            fetch_response::{FetchableTopicResponse, PartitionData},
+        },
+    };
     use tokio::io;
 
     use super::*;
@@ -247,6 +276,33 @@ mod tests {
         };
         let all = sent.concat();
         tokio::join!(reading, client.write_all(&all)).1.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_spliced_response_survives_partial_writes_and_then_releases_its_batches() {
+        let memory = FrameMemory::new(NODE_BYTES_MAX);
+        let header =
+            Header { api: ApiKey::Fetch, version: 12, correlation_id: 1, client_id: StrBytes::new() };
+        let batch: Bytes = (0..3_000_u32).map(|at| (at % 251) as u8).collect();
+        for (count, window_bytes) in [(2, 1), (3, 4_001), (WRITE_SLICES_MAX + 9, 1 << 20)] {
+            let partition = PartitionData::default().with_records(Some(batch.repeat(count).into()));
+            let topic = FetchableTopicResponse::default().with_partitions(vec![partition]);
+            let response = AnyResponse::from(FetchResponse::default().with_responses(vec![topic]));
+            let (mut expected, mut batches) = (BytesMut::new(), Batches::default());
+            skein_kafka::encode_any_response(&header, response.clone(), &mut expected).unwrap();
+            (0..count).for_each(|_| batches.push(batch.clone()));
+            let ((mut client, socket), mut received) = (io::duplex(window_bytes), Vec::new());
+            let writing = async {
+                let (mut writer, allowance) = (Writer::new(socket, &memory), memory.answers.allowance());
+                let records = Records { batches: vec![batches], charges: vec![Charge::default()] };
+                let charge = allowance.charge(&[]).await.unwrap();
+                writer.push_charged(&header, response, records, charge).await.unwrap();
+                writer.flush().await.unwrap();
+                assert!(batch.is_unique());
+            };
+            tokio::join!(writing, client.read_to_end(&mut received)).1.unwrap();
+            assert!(received == expected.to_vec(), "{window_bytes} bytes at a time");
+        }
     }
 
     #[tokio::test(start_paused = true)]

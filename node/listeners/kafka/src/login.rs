@@ -284,7 +284,7 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
     }
 
     async fn respond(&mut self, header: &Header, response: AnyResponse) -> Result<(), Closing> {
-        self.writer.push(header, response, Vec::new()).await?;
+        self.writer.push(header, response).await?;
         self.writer.flush().await
     }
 }

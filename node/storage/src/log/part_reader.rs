@@ -14,6 +14,7 @@ use super::{
     segment::Segment,
     state::State,
 };
+use crate::buffers::{BufferPool, BufferSlice};
 
 /// An extent takes no more parts once it has this many blocks. It is then still in the CPU's cache when it is verified.
 const EXTENT_BLOCKS_MAX: usize = 64;
@@ -44,10 +45,22 @@ impl Log {
     /// memory. Where one is `None`, [`read_part`](Self::read_part) finds another copy or tells the reason. Blocks.
     #[doc(hidden)]
     pub fn read_parts(&self, shard: ShardId, parts: &[Part]) -> Vec<Option<Bytes>> {
+        let read = self.read_parts_into(&BufferPool::default(), shard, parts);
+        read.into_iter().map(|part| part.map(|part| part.bytes)).collect()
+    }
+
+    /// Like [`read_parts`](Self::read_parts), with buffers from a pool.
+    #[doc(hidden)]
+    pub fn read_parts_into(
+        &self,
+        pool: &BufferPool,
+        shard: ShardId,
+        parts: &[Part],
+    ) -> Vec<Option<BufferSlice>> {
         let (extents, mut results) = (self.locate(shard, parts), vec![None; parts.len()]);
         // The disk then works on all of them at once, and the kernel reads no other shard's entries along.
         extents.iter().for_each(Extent::prefetch);
-        extents.iter().for_each(|extent| extent.read(&mut results));
+        extents.iter().for_each(|extent| extent.read(pool, &mut results));
         let mut whole: Vec<RetainedEntry> = Vec::new();
         for (part, result) in parts.iter().zip(&mut results).filter(|(_, result)| result.is_none()) {
             let place =
@@ -60,7 +73,7 @@ impl Log {
                 whole.retain(|entry| entry.index == part.index || entry.index < cached_from);
             }
             let bytes = place(&whole).and_then(|at| whole[at].parts.get(part.position, part.length));
-            *result = bytes.as_deref().map(Bytes::copy_from_slice);
+            *result = bytes.as_deref().map(BufferSlice::copy_of);
         }
         results
     }
@@ -155,18 +168,17 @@ impl Extent {
     }
 
     /// Sets the results of its parts, if it is intact.
-    fn read(&self, results: &mut [Option<Bytes>]) {
-        let mut blocks = vec![0; self.bytes()];
-        if self.segment.read_all(&mut blocks, self.offset() as u64).is_err()
-            || checksums_of(&blocks, self.segment.seed).ne(self.checksums.iter().copied())
-        {
-            return;
-        }
-        let is_sparse = 2 * self.parts.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() < blocks.len();
-        let blocks = Bytes::from(blocks);
+    fn read(&self, pool: &BufferPool, results: &mut [Option<BufferSlice>]) {
+        let fill = |blocks: &mut [u8]| {
+            self.segment.read_all(blocks, self.offset() as u64).is_ok()
+                && checksums_of(blocks, self.segment.seed).eq(self.checksums.iter().copied())
+        };
+        let Some(blocks) = pool.read(self.bytes(), fill) else { return };
+        let is_sparse =
+            2 * self.parts.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() < blocks.buffer_bytes();
         for (place, bytes) in &self.parts {
             let part = blocks.slice(bytes.clone());
-            results[*place] = Some(if is_sparse { Bytes::copy_from_slice(&part) } else { part });
+            results[*place] = Some(if is_sparse { BufferSlice::copy_of(&part.bytes) } else { part });
         }
     }
 }

@@ -186,6 +186,17 @@ impl Reservation {
         self.bytes
     }
 
+    /// Takes more bytes that a reader can do without, unless over half of the budget would then be in use.
+    #[doc(hidden)]
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        if bytes == 0 {
+            return true;
+        }
+        let Some(mut more) = self.budget.take(bytes, self.budget.bytes_max() / 2) else { return false };
+        self.bytes += std::mem::take(&mut more.bytes);
+        true
+    }
+
     /// Corrects the estimate to the real size of a response that goes to its client now. From here on, the client
     /// answers for the bytes.
     pub fn hand_over(mut self, bytes: usize, context: &RequestContext) -> Charge {
@@ -264,6 +275,16 @@ mod tests {
         assert_eq!(budget.used_bytes(), MIB);
         drop(unwritten);
         assert_eq!((budget.used_bytes(), budget.unread(0).len()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn a_reservation_grows_only_within_half_of_the_budget() {
+        let budget = DeliveryBudget::new(8 * MIB);
+        let mut reservation = budget.reserve(3 * MIB).await.unwrap();
+        assert_eq!([MIB, 1].map(|bytes| reservation.try_grow(bytes)), [true, false]);
+        assert_eq!(budget.used_bytes(), 4 * MIB);
+        drop(reservation);
+        assert_eq!(budget.used_bytes(), 0);
     }
 
     #[tokio::test]

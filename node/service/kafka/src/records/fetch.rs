@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures::{FutureExt as _, future};
-use skein_kafka::records::set_leader_epoch;
+use skein_kafka::spliced::Batches;
 use skein_node_core::{broker::Queue, offsets::OffsetSet};
 use skein_node_env::{
     lock::Mutex,
@@ -22,11 +22,13 @@ use skein_node_env::{
 };
 use skein_node_raft::archive::ColdReader;
 use skein_node_service_base::{
-    Charge, DeliveryBudget, NodeHandles, RequestContext, errors,
+    Charge, DeliveryBudget, NodeHandles, RequestContext,
+    admission::Reservation,
+    errors,
     guard::{Action, Guard},
     kafka_config::LISTED_REPLICAS,
 };
-use skein_node_shard::BodyError;
+use skein_node_shard::{BodyError, BufferPool, BufferSlice};
 use tokio::{
     sync::Notify,
     time::{self, Instant},
@@ -40,7 +42,7 @@ use super::{
     followers::{CHECK_EVERY, Redirects},
     partitions::{LocalPartition, PartitionBounds, deposed},
     plan::{Allotment, FetchPlan, Part, block_range, fair_shares, parts_of, until_bytes},
-    writer::RecordWriter,
+    writer::{RecordWriter, is_spliceable},
 };
 use crate::{cluster::Leaders, shared::SharedParts};
 
@@ -52,6 +54,9 @@ const DOWNLOADS_MAX: usize = 8;
 
 /// A response takes at most one part in so many of the delivery budget.
 const BUDGET_PARTS: usize = 8;
+
+/// Idle read buffers are kept for so many full responses: those of two consumers, and their read-ahead.
+const POOLED_RESPONSES: usize = 4;
 
 /// The longest wait. A client that asks for a longer one just asks again.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -87,7 +92,7 @@ pub struct FetchedRecords {
     /// The offset after the partition's last record.
     pub end: u64,
     /// Whole batches.
-    pub batches: Bytes,
+    pub batches: Batches,
     /// The broker that the client should fetch from instead. There are no batches then.
     pub follower: Option<i32>,
 }
@@ -144,6 +149,7 @@ pub struct FetchService {
     handles: Arc<NodeHandles>,
     guard: Arc<Guard>,
     deliveries: DeliveryBudget,
+    buffers: BufferPool,
     leaders: Arc<Leaders>,
     partitions: Arc<LocalPartitions>,
     followers: Arc<FollowerReads>,
@@ -164,6 +170,7 @@ impl FetchService {
             handles: Arc::clone(&shared.handles),
             guard: Arc::clone(&shared.guard),
             deliveries: shared.deliveries.clone(),
+            buffers: BufferPool::new(POOLED_RESPONSES * response_bytes_max(&shared.deliveries, usize::MAX)),
             leaders: Arc::clone(&shared.leaders),
             partitions: Arc::clone(partitions),
             followers: Arc::clone(followers),
@@ -250,26 +257,27 @@ impl FetchService {
         read_ahead: &mut ReadAhead,
     ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
         let PlannedFetch { mut results, mut cursors, plan, may_read, is_old_client } = planned;
-        let reservation = if may_read { self.deliveries.reserve(plan.bytes).await.ok() } else { None };
+        let mut reservation = if may_read { self.deliveries.reserve(plan.bytes).await.ok() } else { None };
 
         let reading = if reservation.is_some() { &cursors[..] } else { &[] };
-        let mut blocks = read_ahead.read(reading, &plan, &self.deliveries).await;
-        let mut out = BytesMut::with_capacity(reservation.as_ref().map_or(0, |_| plan.bytes));
-        let mut bytes = 0;
+        let mut blocks = read_ahead.read(reading, &plan, &self.deliveries, &self.buffers).await;
+        let pinned_bytes = reservation.as_mut().and_then(|reserved| reserve_buffers(reserved, &blocks));
+        let (mut bytes, mut charged_bytes) = (0, pinned_bytes.unwrap_or(0));
         for cursor in &mut cursors {
-            let mut compression = None;
+            let mut batches = Batches::default();
             if reservation.is_some() && cursor.failure.is_none() && cursor.allotment != Allotment::Nothing {
                 let bytes_left = plan.bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
+                let mut out = BytesMut::new();
                 let mut writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
+                writer.may_splice = pinned_bytes.is_some();
+                writer.expected_bytes = cursor.bytes_to_copy(&plan.parts, &blocks, &writer);
                 cursor.failure =
                     cursor.write(&plan.parts, &mut blocks, &mut writer, is_old_client).await.err();
-                compression = writer.compression;
+                bytes += writer.bytes();
+                charged_bytes += writer.copied_bytes();
+                batches = writer.into_batches(&self.compressor, cursor.served_epoch).await;
             }
             let PartitionBounds { start, stable, end } = cursor.bounds.unwrap_or_default();
-            bytes += out.len();
-            let mut batches = self.compressor.compress(out.split(), compression).await;
-            set_leader_epoch(&mut batches, cursor.served_epoch);
-            let batches = batches.freeze();
             // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
             results[cursor.request_index] = match failure {
@@ -278,7 +286,7 @@ impl FetchService {
                 Some(failure) => Err(failure),
             };
         }
-        (results, reservation.map(|reserved| reserved.hand_over(bytes, context)).unwrap_or_default())
+        (results, reservation.map(|reserved| reserved.hand_over(charged_bytes, context)).unwrap_or_default())
     }
 
     /// Names a follower in the client's rack for the partitions that have one. Returns whether any has.
@@ -544,10 +552,23 @@ impl<'a> FetchCursor<'a> {
         matches!(polled, Some(Ok(_)))
     }
 
+    /// Returns the stored size of its parts that will not be spliced.
+    fn bytes_to_copy(
+        &self,
+        parts: &[Part],
+        blocks: &[Option<BufferSlice>],
+        writer: &RecordWriter<'_>,
+    ) -> usize {
+        let Allotment::Parts(places) = &self.allotment else { return 0 };
+        let is_copied =
+            |place: &usize| blocks[*place].as_ref().is_none_or(|block| !writer.splices(&block.bytes));
+        places.clone().filter(is_copied).map(|place| parts[place].bytes()).sum()
+    }
+
     async fn write(
         &self,
         parts: &[Part],
-        blocks: &mut [Option<Bytes>],
+        blocks: &mut [Option<BufferSlice>],
         writer: &mut RecordWriter<'_>,
         is_old_client: bool,
     ) -> Result<(), PartitionError> {
@@ -572,7 +593,7 @@ impl<'a> FetchCursor<'a> {
                         _ if erased.intersects(block_range(slice)) => Box::pin(reader.read(queue, slice))
                             .await
                             .map(|messages| writer.push_unerased(slice, &messages, erased, settings)),
-                        Some(block) => Ok(writer.push(slice, &block, settings)),
+                        Some(block) => Ok(writer.splice(slice, block.bytes, settings)),
                         None => {
                             reader.read_stored(queue, slice).await.map(|it| writer.push(slice, &it, settings))
                         }
@@ -636,6 +657,15 @@ impl FetchState {
 /// Returns the most bytes of a response whose client asks for so many.
 pub(super) fn response_bytes_max(deliveries: &DeliveryBudget, requested: usize) -> usize {
     requested.min(RESPONSE_BYTES_MAX).min(deliveries.bytes_max() / BUDGET_PARTS)
+}
+
+/// Extends a reservation from the spliceable blocks to their whole buffers, and returns the size of those. `None` if
+/// memory is short, so that the blocks have to be copied.
+fn reserve_buffers(reservation: &mut Reservation, blocks: &[Option<BufferSlice>]) -> Option<usize> {
+    let spliceable = blocks.iter().flatten().filter(|block| is_spliceable(&block.bytes));
+    let pinned_bytes = BufferSlice::pinned_bytes(spliceable.clone());
+    let excess = pinned_bytes.saturating_sub(spliceable.map(|block| block.bytes.len()).sum());
+    reservation.try_grow(excess).then_some(pinned_bytes)
 }
 
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.

@@ -16,7 +16,7 @@ use skein_proto::{
 };
 
 use super::{
-    PartitionError, RecordFault,
+    Compressor, PartitionError, RecordFault,
     intake::BatchRules,
     partitions::check_epoch,
     plan::{Allotment, FetchPlan, Part, fair_shares, slice_from, until_bytes},
@@ -194,6 +194,32 @@ fn native_blocks_share_a_batch_up_to_the_next_stored_one() {
     assert!(writer.push(&slice(12, 1, 0), &native_batch(1), &settings));
     writer.finish();
     assert_eq!(offsets_in(&out), [vec![1, 2, 7], vec![8, 9], vec![12]]);
+}
+
+#[tokio::test]
+async fn large_batches_are_spliced_in_order_and_within_the_limit() {
+    let (large, small) = (kafka_batch(&[("a", 1); 30]), kafka_batch(&[("a", 1); 2]));
+    let native = Bytes::from(native_batch(3));
+    for (may_splice, spliced_count) in [(false, 0), (true, 2)] {
+        let (mut out, settings) = (BytesMut::new(), Settings::default());
+        let mut writer = RecordWriter::new(&mut out, 3 * large.len(), true);
+        writer.may_splice = may_splice;
+        for (first, count, block) in [(0, 3, &native), (3, 30, &large), (33, 30, &large), (63, 2, &small)] {
+            assert!(writer.splice(&slice(first, count, 0), block.clone(), &settings));
+        }
+        assert!(!writer.splice(&slice(65, 30, 0), large.clone(), &settings));
+        assert_eq!(
+            (writer.record_count, writer.bytes() - writer.copied_bytes()),
+            (65, spliced_count * large.len())
+        );
+        let batches = writer.into_batches(&Compressor::new(), 1).await;
+        let counts: Vec<_> = batches.unpatched().flat_map(offsets_in).map(|offsets| offsets.len()).collect();
+        assert_eq!(counts, [3, 30, 30, 2]);
+        assert_eq!(
+            batches.unpatched().filter(|bytes| bytes.as_ptr() == large.as_ptr()).count(),
+            spliced_count
+        );
+    }
 }
 
 #[test]

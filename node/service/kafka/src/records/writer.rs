@@ -1,9 +1,12 @@
 //! Writes the blocks of one partition as Kafka batches: those of Kafka clients as stored, native ones converted.
 
-use std::ops::Range;
+use std::{mem, ops::Range};
 
-use bytes::BytesMut;
-use skein_kafka::records::{self, Builder, Compression, TransactionEnd};
+use bytes::{Bytes, BytesMut};
+use skein_kafka::{
+    records::{self, Builder, Compression, TransactionEnd},
+    spliced::{Batches, SPLICED_BYTES_MIN},
+};
 use skein_node_core::{
     batch,
     broker::{BlockSlice, Settings},
@@ -11,7 +14,7 @@ use skein_node_core::{
 };
 use skein_proto::ids::Offset;
 
-use super::plan::COVER_BYTES;
+use super::{compressor::Compressor, plan::COVER_BYTES};
 use crate::admin::TopicConfig;
 
 /// How much a message may grow as a record, in bytes: by the head of a batch, and by the names of headers for its
@@ -24,8 +27,15 @@ const SHORT_HOLE_OFFSETS_MAX: u64 = skein_proto::limits::BATCH_MESSAGES_MAX as u
 
 /// The records of one partition in a response.
 pub(super) struct RecordWriter<'a> {
-    /// Empty at first.
+    /// The batches after the last spliced one. Empty at first.
     out: &'a mut BytesMut,
+    spliced: Vec<SplicedBatch>,
+    /// The size of all batches before `out`.
+    earlier_bytes: usize,
+    /// Whether the budget counts the buffers that spliced batches keep in memory.
+    pub(super) may_splice: bool,
+    /// The capacity that `out` gets when the first stored batch is copied.
+    pub(super) expected_bytes: usize,
     /// The batch that consecutive native blocks share, and its last offset.
     native: Option<(Builder, u64)>,
     bytes_max: usize,
@@ -37,9 +47,50 @@ pub(super) struct RecordWriter<'a> {
     pub(super) compression: Option<Compression>,
 }
 
+/// A stored batch that is sent from its read buffer.
+struct SplicedBatch {
+    /// The batches between the previous spliced one and this.
+    before: BytesMut,
+    base_offset: u64,
+    stored: Bytes,
+}
+
+/// Whether a block is sent as it is stored, and is too large to copy.
+pub(super) fn is_spliceable(block: &[u8]) -> bool {
+    block.len() >= SPLICED_BYTES_MIN && records::is_record_batch(block)
+}
+
 impl<'a> RecordWriter<'a> {
     pub(super) const fn new(out: &'a mut BytesMut, bytes_max: usize, is_first: bool) -> Self {
-        Self { out, native: None, bytes_max, is_first, record_count: 0, compression: None }
+        Self {
+            out,
+            spliced: Vec::new(),
+            earlier_bytes: 0,
+            may_splice: false,
+            expected_bytes: 0,
+            native: None,
+            bytes_max,
+            is_first,
+            record_count: 0,
+            compression: None,
+        }
+    }
+
+    /// Like [`Self::push`], but keeps the block instead of a copy, if it may.
+    pub(super) fn splice(&mut self, slice: &BlockSlice, block: Bytes, settings: &Settings) -> bool {
+        if !(self.splices(&block) && self.has_capacity(block.len())) {
+            return self.push(slice, &block, settings);
+        }
+        self.finish();
+        self.earlier_bytes += self.out.len() + block.len();
+        self.record_count += u64::from(slice.take);
+        let before = mem::take(self.out);
+        self.spliced.push(SplicedBatch { before, base_offset: slice.block_first.get(), stored: block });
+        true
+    }
+
+    pub(super) fn splices(&self, block: &[u8]) -> bool {
+        self.may_splice && is_spliceable(block)
     }
 
     /// Writes as much of a slice as fits, given its whole block. Returns whether the entire slice was written.
@@ -48,6 +99,7 @@ impl<'a> RecordWriter<'a> {
             let fits = self.has_capacity(block.len());
             if fits {
                 self.finish();
+                self.out.reserve(mem::take(&mut self.expected_bytes));
                 records::write_stored(self.out, block, slice.block_first.get());
                 self.record_count += u64::from(slice.take);
             }
@@ -138,8 +190,36 @@ impl<'a> RecordWriter<'a> {
         }
     }
 
+    /// Returns the size of the finished batches.
+    pub(super) fn bytes(&self) -> usize {
+        self.earlier_bytes + self.out.len()
+    }
+
+    /// Returns the size of those that are not spliced.
+    pub(super) fn copied_bytes(&self) -> usize {
+        self.spliced.iter().map(|batch| batch.before.len()).sum::<usize>() + self.out.len()
+    }
+
+    /// Returns the finished batches with their leader epoch, compressed as their producers had them.
+    pub(super) async fn into_batches(self, compressor: &Compressor, epoch: i32) -> Batches {
+        let (mut batches, mut spliced) = (Batches::default(), self.spliced.into_iter());
+        loop {
+            let mut next = spliced.next();
+            let copied = mem::take(next.as_mut().map_or(&mut *self.out, |next| &mut next.before));
+            if !copied.is_empty() {
+                let mut copied = compressor.compress(copied, self.compression).await;
+                records::set_leader_epoch(&mut copied, epoch);
+                // A slow client would keep the spare capacity too, which is not charged.
+                let is_full = copied.len() == copied.capacity();
+                batches.push(if is_full { copied.freeze() } else { Bytes::copy_from_slice(&copied) });
+            }
+            let Some(next) = next else { return batches };
+            batches.push_stored(next.stored, next.base_offset, epoch);
+        }
+    }
+
     fn has_capacity(&self, bytes: usize) -> bool {
-        let used = self.out.len() + self.native.as_ref().map_or(0, |(builder, _)| builder.len());
+        let used = self.bytes() + self.native.as_ref().map_or(0, |(builder, _)| builder.len());
         used + bytes <= self.bytes_max || (self.is_first && used == 0)
     }
 }

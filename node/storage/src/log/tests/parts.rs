@@ -1,7 +1,7 @@
 //! Reads of parts under the checksums of their blocks, and the zeros that follow small batches.
 
 use super::*;
-use crate::log::block_checksums::table_bytes;
+use crate::{buffers::BufferPool, log::block_checksums::table_bytes};
 
 const SEGMENT_BYTES: u64 = 4 << 20;
 const ENTRY_BYTES: usize = 100_000;
@@ -77,6 +77,21 @@ fn only_the_blocks_of_a_part_are_read_and_damage_in_them_is_noticed() {
     }
     drop(log);
     check(&open_large(&disk), 5);
+}
+
+#[tokio::test]
+async fn reads_reuse_their_buffers_and_still_notice_damage() {
+    let (disk, pool) = (FaultyDisk::new(1), BufferPool::new(1 << 20));
+    let log = filled(&disk);
+    pool.keep_alive();
+    damage(&disk, &log, 30, 5_000);
+    for index in 0..ENTRY_COUNT - 1 {
+        // Five blocks, wherever it begins.
+        let part = Part { index, position: 100, length: 16_385 };
+        let read = log.read_parts_into(&pool, A, &[part]).remove(0).map(|read| read.bytes);
+        assert!(read == expected(part, 1).filter(|_| index != 30), "entry {index}");
+    }
+    assert_eq!(pool.allocation_count(), 1);
 }
 
 #[test]

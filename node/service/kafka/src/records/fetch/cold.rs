@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use futures::future;
 use skein_node_core::broker::{BlockSlice, Shard};
 use skein_node_env::tasks;
 use skein_node_service_base::{DeliveryBudget, admission::Reservation};
+use skein_node_shard::{BufferPool, BufferSlice};
 use skein_proto::ids::{Offset, QueueId, ShardId};
 use tokio::{sync::oneshot, time};
 use tokio_util::task::AbortOnDropHandle;
@@ -35,7 +35,7 @@ struct ShardReadAhead {
 }
 
 /// Blocks of one shard, by their index, position and length.
-type Blocks = BTreeMap<(u64, u32, u32), Bytes>;
+type Blocks = BTreeMap<(u64, u32, u32), BufferSlice>;
 
 /// The records of a partition after those of this Fetch, and how much of them to read ahead.
 struct Continuation {
@@ -72,7 +72,8 @@ impl ReadAhead {
         cursors: &[FetchCursor<'_>],
         plan: &FetchPlan,
         budget: &DeliveryBudget,
-    ) -> Vec<Option<Bytes>> {
+        pool: &BufferPool,
+    ) -> Vec<Option<BufferSlice>> {
         let mut by_shard: BTreeMap<ShardId, Vec<&FetchCursor<'_>>> = BTreeMap::new();
         for cursor in cursors.iter().filter(|cursor| !cursor.planned().is_empty()) {
             by_shard.entry(cursor.local.queue.shard).or_default().push(cursor);
@@ -93,11 +94,11 @@ impl ReadAhead {
                 let mut blocks = blocks.unwrap_or_default();
                 let mut missing: Vec<_> = cold.iter().map(|(_, slice)| *slice).collect();
                 missing.retain(|slice| !blocks.contains_key(&key_of(slice)));
-                blocks.extend(by_key(&missing, bodies.read_blocks(&missing).await));
+                blocks.extend(by_key(&missing, bodies.read_blocks(pool.clone(), &missing).await));
                 let read: Vec<_> =
                     cold.iter().map(|(place, slice)| (*place, blocks.remove(&key_of(slice)))).collect();
                 drop((blocks, reservation));
-                (shard, read, ShardReadAhead::start(&cursors, plan, budget.clone()))
+                (shard, read, ShardReadAhead::start(&cursors, plan, budget.clone(), pool.clone()))
             });
         }
         let mut placed = vec![None; plan.parts.len()];
@@ -111,7 +112,12 @@ impl ReadAhead {
 
 impl ShardReadAhead {
     /// Begins to read the blocks after the planned ones, unless the shard is busy or memory is short.
-    fn start(cursors: &[&FetchCursor<'_>], plan: &FetchPlan, budget: DeliveryBudget) -> Self {
+    fn start(
+        cursors: &[&FetchCursor<'_>],
+        plan: &FetchPlan,
+        budget: DeliveryBudget,
+        pool: BufferPool,
+    ) -> Self {
         let server = cursors[0].local.server;
         let (group, bodies) = (Arc::clone(server.group()), server.bodies().clone());
         let next: Vec<_> = cursors.iter().filter_map(|cursor| cursor.continuation(plan)).collect();
@@ -134,8 +140,14 @@ impl ShardReadAhead {
             });
             let cached_from = bodies.cached_from();
             slices.retain(|slice| slice.index < cached_from);
-            let reservation = budget.reserve_spare(slices.iter().map(|slice| slice.length as usize).sum())?;
-            let blocks = bodies.read_blocks(&slices).await;
+            let mut reservation =
+                budget.reserve_spare(slices.iter().map(|slice| slice.length as usize).sum())?;
+            let blocks = bodies.read_blocks(pool, &slices).await;
+            let excess =
+                BufferSlice::pinned_bytes(blocks.iter().flatten()).saturating_sub(reservation.bytes());
+            if !reservation.try_grow(excess) {
+                return None;
+            }
             time::timeout(UNCLAIMED_MAX, claimed).await.ok()?.ok()?;
             Some((by_key(&slices, blocks), reservation))
         };
@@ -152,7 +164,7 @@ const fn key_of(slice: &BlockSlice) -> (u64, u32, u32) {
     (slice.index, slice.position, slice.length)
 }
 
-fn by_key(slices: &[BlockSlice], blocks: Vec<Option<Bytes>>) -> Blocks {
+fn by_key(slices: &[BlockSlice], blocks: Vec<Option<BufferSlice>>) -> Blocks {
     slices.iter().zip(blocks).filter_map(|(slice, block)| Some((key_of(slice), block?))).collect()
 }
 
