@@ -78,7 +78,10 @@ pub(super) enum Answer {
     Failed(SettleError),
 }
 
-/// Resolves once the node has answered an ack, nack or extension. May be dropped.
+/// Resolves once the node has answered an ack, nack or extension.
+///
+/// Drop it at once if the answer is of no interest. An ack then waits up to 25 ms on the node to share a write with
+/// the next message, which costs the cluster less.
 #[derive(Debug)]
 pub struct Settled {
     outcome: Arc<Outcome<Answer>>,
@@ -117,6 +120,8 @@ pub(super) struct Settlements {
     next: VecDeque<Settlement>,
     unanswered: VecDeque<Settlement>,
     next_id: u64,
+    /// Whether the consumer waits for all answers, in order to close or to move.
+    pub(super) is_awaited: bool,
 }
 
 /// Acks, nacks and extensions that are sent together, and answered together.
@@ -139,19 +144,17 @@ pub(super) type Completion = (Arc<Outcome<Answer>>, Answer);
 impl Settlements {
     pub(super) fn add(&mut self, settle: Settle<'_>, first: Offset, count: u32) -> Settled {
         let range = OffsetRange { first: first.get(), count };
-        let gathering = self.gathering.get_or_insert_with(|| Settlement {
-            request: StreamSettle::default(),
-            outcome: Arc::new(Outcome::pending()),
-            lost: Vec::new(),
-            was_sent: false,
-            attempts: Vec::new(),
-        });
+        let gathering = self.gathering.get_or_insert_with(Settlement::new);
         gathering.add(settle, range);
         Settled { outcome: Arc::clone(&gathering.outcome), range, slot: WaiterSlot::default() }
     }
 
     pub(super) fn is_sendable(&self) -> bool {
-        (self.gathering.is_some() || !self.next.is_empty()) && self.unanswered.len() < SETTLES_IN_FLIGHT
+        // Any settlement that is not deferrable, even an empty one, ends the wait of those before it.
+        let must_hurry =
+            self.is_awaited && self.unanswered.back().is_some_and(|last| last.request.deferrable);
+        (self.gathering.is_some() || !self.next.is_empty() || must_hurry)
+            && self.unanswered.len() < SETTLES_IN_FLIGHT
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -163,7 +166,8 @@ impl Settlements {
         if !self.is_sendable() {
             return None;
         }
-        let mut settlement = self.next.pop_front().or_else(|| self.gathering.take())?;
+        let mut settlement =
+            self.next.pop_front().or_else(|| self.gathering.take()).unwrap_or_else(Settlement::new);
         merge(&mut settlement.request.acks);
         if let Some(rest) = split_off(&mut settlement.request, limits::SETTLE_RANGES_MAX) {
             // All parts share one outcome, which is set when the last part is answered.
@@ -174,6 +178,9 @@ impl Settlements {
         }
         self.next_id += 1;
         settlement.request.settle_id = self.next_id;
+        // Further acks, and with them credit and keys, wait for an answer once the last place is taken.
+        let is_last = self.unanswered.len() + 1 == SETTLES_IN_FLIGHT;
+        settlement.request.deferrable = !self.is_awaited && !is_last && settlement.is_deferrable();
         let request = settlement.request.clone();
         self.unanswered.push_back(settlement);
         Some(request)
@@ -240,6 +247,21 @@ impl Settlements {
 }
 
 impl Settlement {
+    fn new() -> Self {
+        Self {
+            request: StreamSettle::default(),
+            outcome: Arc::new(Outcome::pending()),
+            lost: Vec::new(),
+            was_sent: false,
+            attempts: Vec::new(),
+        }
+    }
+
+    /// Whether it returns no message, and every [`Settled`] that could await it is dropped.
+    fn is_deferrable(&self) -> bool {
+        !self.was_sent && self.request.nacks.is_empty() && Arc::strong_count(&self.outcome) == 1
+    }
+
     /// Whether this is a part of the settlement with this outcome.
     fn is_part_of(&self, outcome: &Arc<Outcome<Answer>>) -> bool {
         Arc::ptr_eq(&self.outcome, outcome)
@@ -326,6 +348,30 @@ mod tests {
         }
         let sent = settlements.next_to_send().unwrap();
         assert_eq!(sent.acks, [range(5, 1_000)]);
+    }
+
+    #[test]
+    fn an_ack_is_deferrable_unless_its_future_is_kept_or_it_takes_the_last_place() {
+        let mut settlements = Settlements::default();
+        let deferrable = [0, 1, 2, 3].map(|offset| {
+            let settled = settlements.add(Settle::Ack, Offset::new(offset), 1);
+            let _kept = (offset == 1).then_some(settled);
+            settlements.next_to_send().unwrap().deferrable
+        });
+        assert_eq!(deferrable, [true, false, true, false]);
+    }
+
+    #[test]
+    fn one_empty_settlement_ends_the_wait_of_deferred_acks() {
+        let mut settlements = Settlements::default();
+        drop(settlements.add(Settle::Ack, Offset::ZERO, 1));
+        assert!(settlements.next_to_send().unwrap().deferrable && !settlements.is_sendable());
+        settlements.is_awaited = true;
+        assert_eq!(
+            settlements.next_to_send(),
+            Some(StreamSettle { settle_id: 2, ..StreamSettle::default() })
+        );
+        assert_eq!(settlements.next_to_send(), None);
     }
 
     #[test]

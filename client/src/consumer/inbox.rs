@@ -154,6 +154,7 @@ impl Inbox {
     pub(super) fn begin_stream(&mut self) -> (u64, Option<node::Resume>) {
         self.stream += 1;
         self.handover = Handover::default();
+        self.settlements.is_awaited = self.is_closed;
         let Membership { group_consumers, consumer_id, run } = self.membership;
         let resume = self.is_suspended.then(|| node::Resume {
             held: self.unanswered().ranges(),
@@ -194,7 +195,10 @@ impl Inbox {
     /// the waker of the sender, if there is something to send.
     pub(super) fn drain(&mut self) -> (bool, Option<Waker>) {
         let begins = !self.is_closed && self.holds_nothing() && self.handover.begin();
-        (self.handover == Handover::Drained, self.sender.take_if(|_| begins))
+        // With steady traffic, one deferred ack would always be unanswered.
+        self.settlements.is_awaited = true;
+        let may_send = begins || self.settlements.is_sendable();
+        (self.handover == Handover::Drained, self.sender.take_if(|_| may_send))
     }
 
     /// Returns the next request on `stream` that draining it needs.
@@ -338,6 +342,7 @@ impl Inbox {
     /// Stops accepting messages. `rest` is the unread part of the batch from which messages were taken one by one.
     pub(super) fn close(&mut self, rest: Option<node::OffsetRange>) -> Option<Waker> {
         self.is_closed = true;
+        self.settlements.is_awaited = true;
         let unseen = self.batches.drain(..).map(|batch| offsets_of(&batch)).chain(rest);
         unseen.for_each(|range| self.unseen.insert(&range));
         self.sender.take()

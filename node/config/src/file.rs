@@ -223,7 +223,7 @@ impl File {
         dir: &Path,
         given: Option<NodeId>,
     ) -> Result<NodeConfig, Contradiction> {
-        let failure_timeout = self.raft.failure_timeout()?;
+        let (failure_timeout, entry_interval) = (self.raft.failure_timeout()?, self.raft.entry_interval()?);
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
         let memory = self.runtime.check_memory()?;
         let service_limits = self.limits.check_service_limits(memory)?;
@@ -251,7 +251,7 @@ impl File {
                 clients.get_ref().check("clients.", &PortConfig::default(), &paths, &config.auth)?;
         }
         config.service_limits = service_limits;
-        config.failure_timeout = failure_timeout;
+        (config.failure_timeout, config.entry_interval) = (failure_timeout, entry_interval);
         config.connections_max = (connections_max > 0).then_some(connections_max);
         config.amqp = amqp.map(|amqp| amqp.into_inner().check()).transpose()?.unwrap_or_default();
         config.kafka = kafka.map(|kafka| kafka.into_inner().check()).transpose()?.unwrap_or_default();
@@ -321,6 +321,9 @@ impl File {
         }
         if let Some(count) = &self.cluster.shards_per_node {
             return refuse(count, message("cluster.shards_per_node"));
+        }
+        if *self.raft.entry_interval_ms.get_ref() > 0 {
+            return refuse(&self.raft.entry_interval_ms, message("raft.entry_interval_ms"));
         }
         if let Some(timeout) = &self.raft.failure_timeout_ms {
             return refuse(timeout, message("raft.failure_timeout_ms"));

@@ -467,6 +467,15 @@ members = [
     }
 
     #[test]
+    fn the_entry_interval_is_off_by_default_and_bounded() {
+        let ms = |raft: &str| {
+            parse_all(&format!("{GOOD}[raft]\n{raft}")).map(|config| config.entry_interval.as_millis())
+        };
+        assert_eq!((ms("").unwrap(), ms("entry_interval_ms = 25").unwrap()), (0, 25));
+        assert!(ms("entry_interval_ms = 26").unwrap_err().contains("write 0 to 25"));
+    }
+
+    #[test]
     fn the_failure_timeout_follows_a_longer_election_timeout_unless_it_is_written() {
         let ms = |raft| {
             parse_all(&format!("{GOOD}[raft]\n{raft}")).map(|config| config.failure_timeout().as_millis())

@@ -49,6 +49,9 @@ pub struct NodeConfig {
     /// The highest feature level that the cluster takes without a command. The simulator lowers it to a release's.
     #[doc(hidden)]
     pub automatic_level_max: FeatureLevel,
+    /// The least time between a message shard's entries, unless they are full.
+    #[doc(hidden)]
+    pub entry_interval: Duration,
     pub(super) failure_timeout: Option<Duration>,
     pub(super) memory: Memory,
     listen_peer: Option<SocketAddr>,
@@ -95,6 +98,7 @@ impl From<Config> for NodeConfig {
             archive: None,
             ipv6_loopback: false,
             automatic_level_max: FeatureLevel::NEWEST,
+            entry_interval: Duration::ZERO,
             failure_timeout: None,
             memory,
             listen_peer: None,

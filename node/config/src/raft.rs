@@ -12,6 +12,9 @@ use super::values::{Contradiction, refuse, unwritten};
 const FAILURE_TIMEOUT_MIN_MS: u64 = 40;
 const FAILURE_TIMEOUT_MAX_MS: u64 = 600_000;
 
+/// No longer than a deferred ack waits, so that the interval adds nothing to what a crash redelivers.
+const ENTRY_INTERVAL_MAX_MS: u64 = 25;
+
 /// A fifth of the election timeout, so that raising that makes the failure detector more patient too. Never less than
 /// TCP takes to resend a packet.
 pub(super) fn default_failure_timeout(timers: Timers) -> Duration {
@@ -25,6 +28,7 @@ pub(super) struct RaftFile {
     election_min_ms: Spanned<u64>,
     election_max_ms: Spanned<u64>,
     pub(super) failure_timeout_ms: Option<Spanned<u64>>,
+    pub(super) entry_interval_ms: Spanned<u64>,
     pub(super) drain_ms: u64,
     pub(super) grace_ms: u32,
 }
@@ -38,6 +42,7 @@ impl Default for RaftFile {
             election_min_ms: unwritten(1_000),
             election_max_ms: unwritten(1_500),
             failure_timeout_ms: None,
+            entry_interval_ms: unwritten(0),
             drain_ms: 5_000,
             grace_ms: 2_000,
         }
@@ -56,6 +61,15 @@ impl RaftFile {
             return refuse(written, message);
         }
         Ok(Some(Duration::from_millis(ms)))
+    }
+
+    pub(super) fn entry_interval(&self) -> Result<Duration, Contradiction> {
+        let ms = *self.entry_interval_ms.get_ref();
+        if ms > ENTRY_INTERVAL_MAX_MS {
+            let message = format!("raft.entry_interval_ms is {ms}; write 0 to {ENTRY_INTERVAL_MAX_MS}");
+            return refuse(&self.entry_interval_ms, message);
+        }
+        Ok(Duration::from_millis(ms))
     }
 
     pub(super) fn check(&self) -> Result<Timers, Contradiction> {

@@ -5,7 +5,7 @@ mod opening;
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -23,7 +23,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use super::{
     adapter::{handle::RaftHandle, self_vote::SelfVote},
@@ -71,6 +71,8 @@ const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) struct GroupDeps {
     pub node: NodeId,
     pub timers: Timers,
+    /// The least time between the entries of a message shard.
+    pub entry_interval: Arc<OnceLock<Duration>>,
     pub store: ShardStore,
     /// This node's replica of the catalog.
     pub catalog: Arc<Replica>,
@@ -168,8 +170,10 @@ impl RaftGroup {
             progress.replicated_index(),
             pause_watch,
             pacer.clone(),
+            if shared.shard == ShardId::CATALOG { Arc::default() } else { Arc::clone(&deps.entry_interval) },
         );
-        tasks::spawn(proposer.run(mailbox));
+        let hurry = Arc::new(Notify::new());
+        tasks::spawn(proposer.run(mailbox, Arc::clone(&hurry)));
 
         let intake = Intake::new(handle(), deps.disk.clone());
         let receiver =
@@ -187,7 +191,7 @@ impl RaftGroup {
         let is_being_removed = Arc::<AtomicBool>::default();
         Self {
             catalog: Arc::clone(&deps.catalog),
-            proposals: Proposals::new(handle(), Arc::clone(&deps.catalog), sender),
+            proposals: Proposals::new(handle(), Arc::clone(&deps.catalog), sender, hurry),
             follower: Follower {
                 handle: handle(),
                 lost: eligibility.lost(),
@@ -227,6 +231,8 @@ impl RaftGroup {
     /// Stops the group.
     #[boxed]
     pub async fn shutdown(&self) {
+        // A leader without a successor may still have deferred acks.
+        let _paused = self.transfer.flush().await;
         self.handle.is_stopping.store(true, Ordering::Release);
         // Fails only if the group has stopped before.
         let _ = self.handle.raft.shutdown().await;

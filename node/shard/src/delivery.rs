@@ -137,6 +137,8 @@ pub(super) struct Deliverer {
     departures: Departures,
     /// The settlements that are being replicated, in order, and the requests that wait for them.
     settling: VecDeque<BoxFuture<'static, OrderedStep>>,
+    /// The queue of each deferred settlement among them.
+    deferred: VecDeque<QueueId>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
     resuming: BTreeSet<ConsumerId>,
     annotations_log: LogLimit,
@@ -180,6 +182,7 @@ pub(super) fn start(
         next_consumer: (random.u64() >> 1).max(1),
         departures: Departures::new(),
         settling: VecDeque::new(),
+        deferred: VecDeque::new(),
         resuming: BTreeSet::new(),
         annotations_log: LogLimit::default(),
         dead_letters,
@@ -291,11 +294,12 @@ impl Deliverer {
     /// leads again soon, the next task must not begin before these settlements are applied, or it would redeliver the
     /// acked messages.
     async fn end(self, mut mailbox: mpsc::Receiver<Request>) {
+        self.hurry();
         mailbox.close();
         while let Ok(request) = mailbox.try_recv() {
-            if let Request::Settle { reply, .. } = request {
+            if let Request::Settle(settle) = request {
                 // The caller may be gone.
-                let _ = reply.send(Err(SettleError::Ended));
+                let _ = settle.reply.send(Err(SettleError::Ended));
             }
         }
         // The consumers' streams end at once, and nobody takes events any more.
@@ -417,7 +421,7 @@ impl Deliverer {
                 // Pending settlements may include messages that the consumer claims. Later settlements on its former
                 // stream do not count.
                 self.resuming.insert(subscribe.mode.before());
-                self.settling.push_back(future::ready(OrderedStep::Resumes(subscribe)).boxed());
+                self.after_settlements(OrderedStep::Resumes(subscribe));
             }
             Request::Subscribe(subscribe) => self.on_subscribe(subscribe),
             Request::SetCredit { consumer, credit } => {
@@ -452,9 +456,8 @@ impl Deliverer {
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
             }
-            Request::Settle { key, items, errors, releases, reply } => {
-                self.settle(key, items, errors, releases, reply).await;
-            }
+            Request::Settle(settle) => self.settle(settle).await,
+            Request::FlushAcks(queue, reply) => self.flush_acks(queue, reply),
             Request::Unacked { key, from, count_max, reply } => {
                 let _ = reply.send(
                     self.group.replica().with_messages(|shard| self.unacked(shard, key, from, count_max)),

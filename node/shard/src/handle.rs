@@ -1,5 +1,7 @@
 //! The handle to a shard's delivery task, and the requests and answers that go through it.
 
+mod subscription;
+
 use std::sync::Arc;
 
 use skein_node_core::{
@@ -13,9 +15,10 @@ use skein_node_core::{
 use skein_proto::ids::{Offset, QueueId};
 use tokio::sync::{mpsc, oneshot};
 
+pub use self::subscription::LeaderSubscription;
 use super::{
     group_updates::GroupUpdates,
-    outbox::{DeliveryOutbox, OutboxItem},
+    outbox::DeliveryOutbox,
     questions::{Answer, ReadyCounts, ReadyError, RetireIf},
     redrive::Suspension,
     unacked::{ReportedErrors, Resolution, UnackedMessage},
@@ -60,12 +63,6 @@ impl JoinError {
             AddWithError::Other(error) => Self::Other(error.into()),
         }
     }
-}
-
-/// A consumer of a group. Dropping it returns its unacked messages; detaching it does not.
-pub struct LeaderSubscription {
-    subscribed: SubscribeReply,
-    delivery: DeliveryHandle,
 }
 
 /// How a consumer joins a group.
@@ -254,6 +251,16 @@ pub(super) struct Subscribe {
     pub(super) reply: oneshot::Sender<Result<SubscribeReply, JoinError>>,
 }
 
+/// See [`DeliveryHandle::settle_with`].
+pub(super) struct Settle {
+    pub(super) key: GroupKey,
+    pub(super) items: Vec<SettleItem>,
+    pub(super) errors: ReportedErrors,
+    pub(super) releases: Vec<(ConsumerId, OffsetRange)>,
+    pub(super) is_deferrable: bool,
+    pub(super) reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
+}
+
 /// See [`DeliveryHandle::pull`].
 pub(super) struct Pull {
     pub(super) consumer: ConsumerId,
@@ -368,13 +375,9 @@ pub(super) enum Request {
         consumer: ConsumerId,
         done: oneshot::Sender<()>,
     },
-    Settle {
-        key: GroupKey,
-        items: Vec<SettleItem>,
-        errors: ReportedErrors,
-        releases: Vec<(ConsumerId, OffsetRange)>,
-        reply: oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>,
-    },
+    Settle(Settle),
+    /// Answered once the queue's deferred acks are applied.
+    FlushAcks(QueueId, oneshot::Sender<Result<Vec<UnsettledRange>, SettleError>>),
     Counts {
         key: GroupKey,
         reply: oneshot::Sender<GroupCounts>,
@@ -626,11 +629,11 @@ impl DeliveryHandle {
         key: GroupKey,
         items: Vec<SettleItem>,
     ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + 'static {
-        self.settle_with(key, items, ReportedErrors::default(), Vec::new()).await
+        self.settle_with(key, items, ReportedErrors::default(), Vec::new(), false).await
     }
 
     /// Like [`DeliveryHandle::settle_later`], with the errors of returned messages, and with messages that return at
-    /// once without spending an attempt.
+    /// once without spending an attempt. Deferrable acks wait for the shard's next entry, or until something needs them.
     #[doc(hidden)]
     pub async fn settle_with(
         &self,
@@ -638,15 +641,25 @@ impl DeliveryHandle {
         items: Vec<SettleItem>,
         errors: ReportedErrors,
         releases: Vec<(ConsumerId, OffsetRange)>,
+        is_deferrable: bool,
     ) -> impl Future<Output = Result<Vec<UnsettledRange>, SettleError>> + Send + use<> {
         let (reply, answer) = oneshot::channel();
-        let sent = self.requests.send(Request::Settle { key, items, errors, releases, reply }).await.is_ok();
+        let settle = Settle { key, items, errors, releases, is_deferrable, reply };
+        let sent = self.requests.send(Request::Settle(settle)).await.is_ok();
         async move {
             if !sent {
                 return Err(SettleError::Ended);
             }
             answer.await.unwrap_or(Err(SettleError::OutcomeUnknown))
         }
+    }
+
+    /// Waits until a queue's deferred acks are applied, or this node no longer leads.
+    #[doc(hidden)]
+    pub async fn flush_acks(&self, queue: QueueId) {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::FlushAcks(queue, reply)).await;
+        let _ = answer.await;
     }
 
     /// Returns a group's first unacked messages from an offset on; `None` if this node no longer leads.
@@ -747,54 +760,5 @@ impl DeliveryHandle {
     /// Sends a request. If the task is gone, a caller that waits for an answer sees its channel close.
     async fn send(&self, request: Request) {
         let _ = self.requests.send(request).await;
-    }
-}
-
-impl LeaderSubscription {
-    /// Returns the consumer's id.
-    pub fn consumer(&self) -> ConsumerId {
-        self.subscribed.consumer
-    }
-
-    /// Returns the run of the group that its deliveries belong to.
-    pub fn run(&self) -> GroupRun {
-        self.subscribed.run
-    }
-
-    /// Returns the current state of the messages that were unacked on its previous stream.
-    pub fn resumed(&self) -> &ResumedMessages {
-        &self.subscribed.resumed
-    }
-
-    /// Returns the updates of the group's size and lease time; `None` for a consumer that takes messages only once.
-    pub fn group_updates(&self) -> Option<GroupUpdates> {
-        self.subscribed.updates.clone()
-    }
-
-    /// The former name of [`LeaderSubscription::group_updates`].
-    #[deprecated(since = "0.2.0", note = "use `group_updates`")]
-    pub fn news(&self) -> Option<GroupUpdates> {
-        self.group_updates()
-    }
-
-    /// Whether a consumer may have got the messages of a delivery before, although its attempt does not count that.
-    pub fn maybe_redelivered(&self, item: &OutboxItem) -> bool {
-        item.leased_until.is_repeat
-    }
-
-    /// Returns the outbox with the messages that were handed to the consumer.
-    pub fn outbox(&mut self) -> &mut DeliveryOutbox {
-        &mut self.subscribed.outbox
-    }
-
-    /// Ends the deliveries. Messages that were handed out stay leased, and are in the outbox that is returned.
-    pub async fn detach(self) -> DeliveryOutbox {
-        let SubscribeReply { consumer, mut outbox, .. } = self.subscribed;
-        let (done, detached) = oneshot::channel();
-        self.delivery.send(Request::Detach { consumer, done }).await;
-        // Fails when the delivery task is gone, and with it everything that was leased.
-        let _ = detached.await;
-        outbox.keep_leases();
-        outbox
     }
 }

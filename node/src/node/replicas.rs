@@ -85,6 +85,7 @@ impl ReplicaOpener<'_> {
         let groups =
             removal::open_groups(deps, self.store, connections, dir, &config.data_dir, &owner).await?;
         local.check_joined_addresses(self.config, &groups)?;
+        groups.set_entry_interval(self.config.entry_interval);
         late.serve_groups(&groups, &owner).await?;
         Ok(OpenReplicas { owner, log, groups, transport, origin })
     }

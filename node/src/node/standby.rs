@@ -81,6 +81,7 @@ pub(super) async fn follow(
     opener.dir.claim(&owner)?;
     StandbyDir::clear(opener.dir)?;
     tracing::info!(cluster_id = owner.cluster_id, "this standby has been promoted");
+    groups.0.set_entry_interval(opener.config.entry_interval);
     opener.late.serve_groups(&groups.0, &owner).await?;
     opener.identity.send_modify(|own| (own.cluster_id, own.formed) = (Some(owner.cluster_id.clone()), true));
     let all_promoted = async {

@@ -122,6 +122,8 @@ impl ArchiveSource {
     /// Tries to make the shard read-only or writable, on the order of a cut. A later source shows the outcome.
     pub async fn set_read_only(&self, archive_id: &str, cut: u64, read_only: bool) {
         let mode = WriteMode { archive_id: archive_id.to_owned(), cut, read_only };
+        // The standby would otherwise redeliver the messages of deferred acks.
+        let _flushed = self.group.transfer.flush().await;
         // Commands behind the entry would have no effect, so they are made to wait.
         let _pause = self.group.transfer.pause.begin();
         let written =

@@ -182,6 +182,15 @@ impl LeadershipTransfer {
         }
     }
 
+    /// Stops proposing, and waits up to [`QUIET_WITHIN`] until the deferred commands are applied.
+    pub(crate) async fn flush(&self) -> PauseGuard {
+        let paused = self.pause.begin_after_flush();
+        if self.handle.is_leader() {
+            let _ = time::timeout(QUIET_WITHIN, paused.wait_idle()).await;
+        }
+        paused
+    }
+
     /// Whether another node leads, or this one again after `term`, in which it transferred leadership.
     fn is_followed(&self, now: &Leadership, term: u64) -> bool {
         now.leader.is_some_and(|leader| leader != self.handle.node || now.term > term)
@@ -205,7 +214,7 @@ impl LeadershipTransfer {
     /// Otherwise nothing could be confirmed from the moment when this node ceases to lead until the other one has
     /// written its missing entries. Commands that come meanwhile wait until the other one leads, and are then refused.
     async fn quiesce(&self, to: NodeId) -> PauseGuard {
-        let paused = self.pause.begin();
+        let paused = self.pause.begin_after_flush();
         self.pacer.recall_spare();
         let is_quiet = async {
             paused.wait_idle().await;

@@ -1,6 +1,12 @@
 //! Starts this node's groups: those that it had before, and those that the catalog adds while it runs.
 
-use std::{collections::BTreeSet, convert::Infallible, error::Error, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    error::Error,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use openraft::{EntryPayload, entry::RaftEntry as _};
 use skein_node_core::broker::Layout;
@@ -35,6 +41,7 @@ pub(super) struct Opener {
     pub checkpoints: Arc<Checkpoints>,
     pub memory: Arc<PageMemory>,
     pub throttle: Arc<Throttle>,
+    pub entry_interval: Arc<OnceLock<Duration>>,
     pub confirm_times: Arc<Histogram>,
     pub repairer: Arc<Repairer>,
     pub leader_changes: watch::Sender<LeaderChanges>,
@@ -51,6 +58,7 @@ impl Opener {
         let starting = RaftGroup::start(GroupDeps {
             node: deps.node,
             timers: deps.timers,
+            entry_interval: Arc::clone(&self.entry_interval),
             catalog: Arc::clone(self.groups.get(ShardId::CATALOG).map_or(&replica, |group| group.replica())),
             store: ShardStore {
                 checkpoint,

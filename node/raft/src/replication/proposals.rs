@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_env::{tasks::boxed, telemetry::TraceId};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::proposer::{CommandOutcome, Proposal, ProposeError, Reply};
+use super::proposer::{CommandOutcome, Proposal, ProposeError, Reply, Urgency};
 use crate::{adapter::handle::RaftHandle, codec::ProposedCommand, state::replica::Replica};
 
 /// How long a proposal waits for a quorum to acknowledge a new leader, for which it has just voted.
@@ -16,6 +16,7 @@ pub struct Proposals {
     handle: Arc<RaftHandle>,
     catalog: Arc<Replica>,
     mailbox: mpsc::Sender<Proposal>,
+    hurry: Arc<Notify>,
 }
 
 impl Proposals {
@@ -23,8 +24,9 @@ impl Proposals {
         handle: Arc<RaftHandle>,
         catalog: Arc<Replica>,
         mailbox: mpsc::Sender<Proposal>,
+        hurry: Arc<Notify>,
     ) -> Self {
-        Self { handle, catalog, mailbox }
+        Self { handle, catalog, mailbox, hurry }
     }
 
     /// Queues a command to be proposed, in the order of calls, and returns a channel for its outcome. Waits while the
@@ -34,7 +36,7 @@ impl Proposals {
         proposed: ProposedCommand,
         permit: Option<OwnedSemaphorePermit>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        self.submit(proposed, permit, false, None).await
+        self.submit(proposed, permit, Urgency::Now, None).await
     }
 
     /// Like [`propose_later`](Self::propose_later), for a batch that may be traced.
@@ -44,7 +46,7 @@ impl Proposals {
         permit: OwnedSemaphorePermit,
         trace: Option<TraceId>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        self.submit(proposed, Some(permit), false, trace).await
+        self.submit(proposed, Some(permit), Urgency::Now, trace).await
     }
 
     /// Like [`propose_traced`](Self::propose_traced), for commands that go into one entry, in this order. Each has
@@ -58,8 +60,15 @@ impl Proposals {
         match commands.pop() {
             Some((proposed, trace)) => {
                 let (reply, permit) = (Reply::All(reply), Some(permit));
-                self.enqueue(Proposal { before: commands, proposed, reply, permit, patient: false, trace })
-                    .await;
+                self.enqueue(Proposal {
+                    before: commands,
+                    proposed,
+                    reply,
+                    permit,
+                    urgency: Urgency::Now,
+                    trace,
+                })
+                .await;
             }
             None => Reply::All(reply).send(std::iter::empty()),
         }
@@ -72,7 +81,22 @@ impl Proposals {
         &self,
         proposed: ProposedCommand,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
-        self.submit(proposed, None, true, None).await
+        self.submit(proposed, None, Urgency::Soon, None).await
+    }
+
+    /// Like [`propose_lazily`](Self::propose_lazily), for a command that nobody awaits: it waits much longer.
+    #[doc(hidden)]
+    pub async fn propose_deferred(
+        &self,
+        proposed: ProposedCommand,
+    ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
+        self.submit(proposed, None, Urgency::Deferred, None).await
+    }
+
+    /// Treats the deferred commands as if they had been proposed lazily; if none waits, the next one.
+    #[doc(hidden)]
+    pub fn hurry(&self) {
+        self.hurry.notify_one();
     }
 
     /// Proposes a command and waits for its outcome.
@@ -91,12 +115,12 @@ impl Proposals {
         &self,
         proposed: ProposedCommand,
         permit: Option<OwnedSemaphorePermit>,
-        patient: bool,
+        urgency: Urgency,
         trace: Option<TraceId>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
         let (reply, outcome) = oneshot::channel();
         let reply = Reply::One(reply);
-        self.enqueue(Proposal { before: Vec::new(), proposed, reply, permit, patient, trace }).await;
+        self.enqueue(Proposal { before: Vec::new(), proposed, reply, permit, urgency, trace }).await;
         outcome
     }
 

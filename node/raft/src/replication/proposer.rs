@@ -2,8 +2,9 @@
 
 use std::{
     collections::VecDeque,
+    pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -20,7 +21,7 @@ use skein_node_env::{
     watches::ReadWatch as _,
 };
 use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::{pacing::Pacer, pause::PauseWatch};
 use crate::{
@@ -53,6 +54,9 @@ const ROUND_TRIP_READ_EVERY: Duration = Duration::from_millis(250);
 /// How long a command that is not urgent waits for others to share its entry. An ack that shares an entry with the next
 /// publish costs no fsync of its own.
 const LINGER: Duration = Duration::from_millis(1);
+
+/// The same for a command that nobody awaits. From 40 publishes a second in a shard, acks then need no entries.
+const DEFERRAL: Duration = Duration::from_millis(25);
 
 /// Commands wait while their shard is read-only, and the proposer checks this often whether it still is.
 const READ_ONLY_CHECK_EVERY: Duration = Duration::from_millis(100);
@@ -98,6 +102,14 @@ pub enum ProposeError {
     },
 }
 
+/// How long a command may wait for others to share its entry, shortest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    Now,
+    Soon,
+    Deferred,
+}
+
 pub(crate) struct Proposal {
     /// Commands that come just before `proposed` in its entry, with their traces. Most proposals have none.
     pub before: Vec<(ProposedCommand, Option<TraceId>)>,
@@ -105,8 +117,7 @@ pub(crate) struct Proposal {
     pub reply: Reply,
     /// Held until the outcome is known, so that admission counts bytes in flight.
     pub permit: Option<OwnedSemaphorePermit>,
-    /// The command is not urgent, and may wait for others to share its entry.
-    pub patient: bool,
+    pub urgency: Urgency,
     /// The trace of the command's batch, if it is traced.
     pub trace: Option<TraceId>,
 }
@@ -136,8 +147,13 @@ pub(crate) struct Proposer {
     queued: VecDeque<Proposal>,
     queued_bytes: usize,
     queued_commands: usize,
-    /// When the queued commands are due to be proposed.
-    due: Duration,
+    /// When the oldest queued command came. The wait of the most urgent one counts from then.
+    queued_at: Duration,
+    urgency: Urgency,
+    has_deferred: bool,
+    /// The least time between entries that are not full, if there is one.
+    entry_interval: Arc<OnceLock<Duration>>,
+    interval_ends_at: Duration,
     /// When the next entry may follow those in flight; `None` if it waits for their outcomes.
     pipelined_at: Option<Duration>,
     /// The round trip to a quorum, and until when that reading is used.
@@ -147,6 +163,16 @@ pub(crate) struct Proposer {
     led_term: Option<u64>,
     pause: PauseWatch,
     pacer: Pacer,
+}
+
+impl Urgency {
+    const fn linger(self) -> Duration {
+        match self {
+            Self::Now => Duration::ZERO,
+            Self::Soon => LINGER,
+            Self::Deferred => DEFERRAL,
+        }
+    }
 }
 
 impl Proposal {
@@ -202,6 +228,7 @@ impl Proposer {
         replicated_index: Arc<AtomicU64>,
         pause: PauseWatch,
         pacer: Pacer,
+        entry_interval: Arc<OnceLock<Duration>>,
     ) -> Self {
         Self {
             handle,
@@ -210,7 +237,11 @@ impl Proposer {
             queued: VecDeque::new(),
             queued_bytes: 0,
             queued_commands: 0,
-            due: Duration::MAX,
+            queued_at: Duration::ZERO,
+            urgency: Urgency::Now,
+            has_deferred: false,
+            entry_interval,
+            interval_ends_at: Duration::ZERO,
             pipelined_at: None,
             led_term: None,
             round_trip: Default::default(),
@@ -220,13 +251,23 @@ impl Proposer {
         }
     }
 
-    /// Runs until every handle to the mailbox is gone and everything in flight has its outcome.
-    pub(crate) async fn run(mut self, mut mailbox: mpsc::Receiver<Proposal>) {
-        let (mut open, mut is_read_only) = (true, false);
+    /// Runs until every handle to the mailbox is gone and everything in flight has its outcome. `hurry` ends the wait
+    /// of deferred commands.
+    pub(crate) async fn run(mut self, mut mailbox: mpsc::Receiver<Proposal>, hurry: Arc<Notify>) {
+        let (mut open, mut is_read_only, mut was_paused) = (true, false, false);
         // One reading of the clock decides both whether to propose and whether to wait. With two, a command that became
         // due in between would be neither proposed nor waited for.
         let mut linger_left = self.linger_left();
+        // Most deferrals end early. Their timer stays registered and only moves later, which needs no system call.
+        let mut deferral = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut deferral_since = None;
         while open || !self.queued.is_empty() || !self.in_flight.is_empty() {
+            let lingers = !self.queued.is_empty() && !linger_left.is_zero() && !self.awaits_outcome();
+            let defers = !self.queued.is_empty() && self.urgency == Urgency::Deferred;
+            if lingers && defers && (deferral_since != Some(self.queued_at) || deferral.is_elapsed()) {
+                deferral_since = Some(self.queued_at);
+                deferral.as_mut().reset(tokio::time::Instant::now() + linger_left);
+            }
             tokio::select! {
                 biased;
                 Some((waiting, result)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
@@ -236,7 +277,9 @@ impl Proposer {
                     Some(proposal) => self.on_proposal(proposal),
                     None => open = false,
                 },
-                () = tokio::time::sleep(linger_left), if !self.queued.is_empty() && !linger_left.is_zero() => {}
+                () = async move { tokio::time::sleep(linger_left).await }, if lingers && !defers => {}
+                () = &mut deferral, if lingers && defers => {}
+                () = hurry.notified(), if defers => self.urgency = Urgency::Soon,
                 // An error means that the group is stopping, and that nothing wants a pause any more.
                 Ok(()) = self.pause.changed() => {}
                 () = async { tokio::time::sleep(READ_ONLY_CHECK_EVERY).await }, if is_read_only => {}
@@ -248,17 +291,33 @@ impl Proposer {
             }
             linger_left = self.linger_left();
             is_read_only = open && self.handle.replica().is_read_only();
-            while self.is_worthwhile(linger_left) && !self.pause.is_requested() && !is_read_only {
+            let is_paused = self.pause.is_requested();
+            let mut flushes = is_paused && !was_paused && self.may_flush();
+            while !is_read_only
+                && (flushes || (self.is_worthwhile(linger_left) && !self.pause.is_requested()))
+            {
                 self.propose().await;
-                linger_left = self.linger_left();
+                (linger_left, flushes) = (self.linger_left(), false);
             }
-            self.pause.report_idle(self.in_flight.is_empty());
+            was_paused = is_paused;
+            self.pause.report_idle(self.in_flight.is_empty() && (is_paused || !self.has_deferred));
         }
     }
 
     fn linger_left(&self) -> Duration {
         let pipelined_at = self.pipelined_at.filter(|_| !self.in_flight.is_empty());
-        self.due.max(pipelined_at.unwrap_or_default()).saturating_sub(self.handle.clock.monotonic())
+        let due = (self.queued_at + self.urgency.linger()).max(self.interval_ends_at);
+        due.max(pipelined_at.unwrap_or_default()).saturating_sub(self.handle.clock.monotonic())
+    }
+
+    /// Whether an entry that is not full waits for the outcomes of those in flight.
+    fn awaits_outcome(&self) -> bool {
+        !self.in_flight.is_empty() && self.pipelined_at.is_none()
+    }
+
+    /// Whether a pause begins with one more entry. Without a lease, that entry would only delay the next leader.
+    fn may_flush(&self) -> bool {
+        self.has_deferred && self.pause.allows_flush() && !lacks_lease(&self.handle)
     }
 
     /// Whether to take more commands from the mailbox. One entry's worth is gathered at a time; the rest waits in the
@@ -268,14 +327,17 @@ impl Proposer {
     }
 
     fn is_worthwhile(&self, linger_left: Duration) -> bool {
-        let is_due = (self.in_flight.is_empty() || self.pipelined_at.is_some()) && linger_left.is_zero();
+        let is_due = !self.awaits_outcome() && linger_left.is_zero();
         let is_full = !self.wants_more() || self.queued_bytes >= WORTHWHILE_BYTES;
         !self.queued.is_empty() && (is_due || is_full) && self.in_flight.len() < IN_FLIGHT_MAX
     }
 
     fn on_proposal(&mut self, proposal: Proposal) {
-        let now = self.handle.clock.monotonic();
-        self.due = self.due.min(if proposal.patient { now + LINGER } else { now });
+        if self.queued.is_empty() {
+            (self.queued_at, self.urgency) = (self.handle.clock.monotonic(), proposal.urgency);
+        }
+        self.urgency = self.urgency.min(proposal.urgency);
+        self.has_deferred |= proposal.urgency == Urgency::Deferred;
         self.queued_bytes += proposal.encoded_len();
         self.queued_commands += proposal.before.len() + 1;
         self.queued.push_back(proposal);
@@ -289,6 +351,7 @@ impl Proposer {
         }
         let is_far = *round_trip >= PIPELINED_ROUND_TRIP_MIN;
         self.pipelined_at = is_far.then(|| now + *round_trip / ENTRIES_PER_ROUND_TRIP);
+        self.interval_ends_at = now + self.entry_interval.get().copied().unwrap_or_default();
     }
 
     async fn propose(&mut self) {
@@ -301,7 +364,7 @@ impl Proposer {
         let waiting: Vec<_> = self.queued.drain(..).map(|proposal| proposal.add_to(&mut commands)).collect();
         self.queued_bytes = 0;
         self.queued_commands = 0;
-        self.due = Duration::MAX;
+        self.has_deferred = false;
         if let Some(large) = large {
             self.on_proposal(large);
         }

@@ -346,6 +346,7 @@ impl GroupAdmin {
     async fn get_group(&self, queue: &QueueRef, request: GetGroupRequest) -> Result<GetGroupResponse, Error> {
         self.expansion.ensure_open(queue).await?;
         let key = GroupKey { queue: queue.id, group: self.shards.find_group(queue, &request.group)? };
+        self.view.flush_acks(queue).await;
         let group = self.describe_group(queue, &request.group).await?;
         let Inspection { consumers, mut waits } = self.shards.delivery(queue.shard).await?.inspect(key).await;
         let paused =

@@ -249,6 +249,7 @@ impl QueueAdmin {
         // Once a quorum has confirmed that this node leads, its state has everything that was confirmed before.
         self.shards.delivery(queue.shard).await?;
         self.shards.open_if_absent(queue).await?;
+        self.view.local.flush_acks(queue).await;
         let mut described = self.view.local.describe(queue).await;
         response_size::queue(&mut described);
         Ok(GetQueueResponse { queue: Some(described) })

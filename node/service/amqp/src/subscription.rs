@@ -55,6 +55,10 @@ const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The least that a renewed lease lasts, so that a short one survives a pause of this node.
 const RENEWED_LEASE_MS_MIN: u32 = 30_000;
 
+/// A consumer with more unanswered settlements than this acks faster than its shard writes entries. Its acks are then
+/// gathered here, behind one that is not deferred.
+const DEFERRED_SETTLEMENTS_MAX: u64 = 2;
+
 /// How many more messages a prefetch lets a client have.
 #[derive(Debug, Clone, Copy)]
 pub struct Allowance {
@@ -122,6 +126,7 @@ pub struct AmqpSubscription {
     answered_settlements: u64,
     /// The last settlement that had more than acks.
     last_return: u64,
+    is_last_deferrable: bool,
     credit: u32,
     message_bytes: u64,
     lease_ms: u32,
@@ -182,6 +187,7 @@ impl AmqpSubscription {
             sent_settlements: 0,
             answered_settlements: 0,
             last_return: 0,
+            is_last_deferrable: false,
             credit: credit.messages,
             message_bytes: MESSAGE_BYTES_GUESS,
             lease_ms: RENEWED_LEASE_MS_MIN,
@@ -342,20 +348,32 @@ impl AmqpSubscription {
     }
 
     /// Sends the client's settlements. A few acks wait for the answer to the last settlement instead, if the consumer
-    /// has credit to spare: a client that acks one by one would cost a command each.
+    /// has credit to spare and that answer comes soon: a client that acks one by one would cost a command each.
     pub fn flush(&mut self) {
         let unsent_count = self.delivered.len().saturating_sub(self.unacked_count);
         let can_wait = !self.is_answered()
+            && !self.has_deferred()
             && self.paused.is_none()
             && unsent_count < u64::from(self.credit / 4)
             && self.unsent.iter().all(|(_, how)| how.is_none());
         if !can_wait {
-            self.send_settlements();
+            self.send_unsent(self.sent_settlements < self.answered_settlements + DEFERRED_SETTLEMENTS_MAX);
         }
     }
 
-    /// Sends the client's settlements at once.
+    /// Sends the client's settlements at once, and has the leader replicate those that it has deferred.
     pub fn send_settlements(&mut self) {
+        self.send_unsent(false);
+        if self.has_deferred() {
+            self.send_settlement(StreamSettle::default());
+        }
+    }
+
+    const fn has_deferred(&self) -> bool {
+        self.is_last_deferrable && self.answered_settlements < self.sent_settlements
+    }
+
+    fn send_unsent(&mut self, may_defer: bool) {
         for chunk in mem::take(&mut self.unsent).chunks(SETTLE_RANGES_MAX) {
             let mut settle = StreamSettle::default();
             for (range, how) in chunk {
@@ -365,6 +383,7 @@ impl AmqpSubscription {
                     Some(nack) => settle.nacks.push(nack.on_wire(on_wire(*range))),
                 }
             }
+            settle.deferrable = may_defer && settle.nacks.is_empty();
             self.send_settlement(settle);
         }
     }
@@ -461,6 +480,7 @@ impl AmqpSubscription {
             return;
         }
         self.sent_settlements += 1;
+        self.is_last_deferrable = settle.deferrable;
         if !settle.nacks.is_empty() || !settle.unseen.is_empty() {
             self.last_return = self.sent_settlements;
         }

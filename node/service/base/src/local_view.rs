@@ -1,6 +1,6 @@
 //! Describes queues and groups from this node's local state.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use skein_node_core::{
     broker::{Group, Queue},
@@ -28,6 +28,9 @@ use crate::{
 /// The most queues in one page of a list.
 const PAGE_MAX: u32 = 1_000;
 
+/// A leader that is slow to commit, or has no quorum, describes its queues all the same.
+const FLUSH_WAIT_MAX: Duration = Duration::from_millis(25);
+
 /// Reads this node's replicas. Cheap to clone.
 #[derive(Clone)]
 pub struct LocalView {
@@ -38,6 +41,14 @@ pub struct LocalView {
 impl LocalView {
     pub fn new(handles: &NodeHandles) -> Self {
         Self { groups: Arc::clone(&handles.groups), shards: LocalShards::new(handles) }
+    }
+
+    /// Has a queue's deferred acks applied, so that a caller who has just acked finds that in the counts.
+    #[boxed]
+    pub async fn flush_acks(&self, queue: &QueueRef) {
+        if let Some(delivery) = self.shards.current_delivery(queue.shard) {
+            let _ = tokio::time::timeout(FLUSH_WAIT_MAX, delivery.flush_acks(queue.id)).await;
+        }
     }
 
     /// Describes a queue, with the counts that only the leader knows.

@@ -17,7 +17,7 @@ use skein_node_service_base::{
     filter::{self, Filter},
     response_size::MatchedMessages,
 };
-use skein_node_shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind};
+use skein_node_shard::{BodyError, DeliveryHandle, OutboxItem, ReportedErrors, SettleItem, SettleKind};
 
 use super::budgeted_reader::BudgetedReader;
 
@@ -221,7 +221,8 @@ impl FilteredReader {
         let items = std::mem::take(&mut self.unmatched);
         let has_any = !items.is_empty();
         if has_any {
-            drop(self.delivery.settle_later(self.key, items).await);
+            let no_errors = ReportedErrors::default();
+            drop(self.delivery.settle_with(self.key, items, no_errors, Vec::new(), true).await);
         }
         has_any
     }

@@ -188,7 +188,7 @@ impl Subscriptions {
         let key = GroupKey { queue: queue.id, group };
         let items = std::mem::take(&mut settlement.items);
         let unsettled = delivery
-            .settle_with(key, items, reported, Vec::new())
+            .settle_with(key, items, reported, Vec::new(), false)
             .await
             .await
             .map_err(errors::from_settle)?;

@@ -169,6 +169,7 @@ impl RequestReceiver {
                 Some(Inbound::Settle(mut settle)) => {
                     let unseen = ranges("settle.unseen", mem::take(&mut settle.unseen))?;
                     let (settle_id, reported) = (settle.settle_id, reported_errors(&settle));
+                    let is_deferrable = settle.deferrable;
                     let releases = releases(self.consumer, &settle.nacks)?;
                     if !releases.is_empty() {
                         self.require_amqp1_level("a nack with `release`").await?;
@@ -181,7 +182,8 @@ impl RequestReceiver {
                         self.require_amqp1_level("a settlement with `unseen`").await?;
                         self.delivery.return_unseen(self.consumer, unseen).await;
                     }
-                    let outcome = self.delivery.settle_with(self.key, items, reported, releases).await;
+                    let outcome =
+                        self.delivery.settle_with(self.key, items, reported, releases, is_deferrable).await;
                     self.settling.push(Box::pin(async move { Ok((settle_id, outcome.await)) }));
                 }
                 Some(Inbound::Credit(credit)) => {

@@ -11,17 +11,20 @@ use skein_node_core::{
 use skein_node_env::{clock::millis, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::{CommandOutcome, ProposeError, ProposedCommand, RaftGroup};
-use skein_proto::{features::FeatureLevel, ids::Offset};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{Offset, QueueId},
+};
 
 use super::{
     super::{
-        handle::{SettleError, SettleItem, SettleKind, UnsettledRange},
-        pending_settlements::{PendingSettlements, later},
+        handle::{Settle, SettleError, SettleItem, SettleKind, UnsettledRange},
+        pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements, later},
         stored::StoredMessages,
         tracked_group::InFlightCounts,
         unacked::ReportedErrors,
     },
-    Deliverer, OrderedStep, SettleReply,
+    Deliverer, OrderedStep, SETTLES_IN_FLIGHT_MAX, SettleReply,
     backoff::{Wait, wait_after_nack},
 };
 
@@ -31,25 +34,24 @@ pub(super) struct SettlementResult {
     key: Option<GroupKey>,
     /// Counts of the messages that it settles, if its group is tracked.
     ended: InFlightCounts,
+    is_deferred: bool,
     result: Result<CommandOutcome, ProposeError>,
     unsettled: Vec<UnsettledRange>,
     reply: Option<SettleReply>,
 }
 
 impl Deliverer {
-    pub(super) async fn settle(
-        &mut self,
-        key: GroupKey,
-        items: Vec<SettleItem>,
-        errors: ReportedErrors,
-        releases: Vec<(ConsumerId, OffsetRange)>,
-        reply: SettleReply,
-    ) {
+    pub(super) async fn settle(&mut self, settle: Settle) {
+        let Settle { key, items, errors, releases, is_deferrable, reply } = settle;
         let (mut ended, mut unsettled) = self.end_leases(key, items);
         if !releases.is_empty() {
             unsettled.extend(self.release(key, releases, &mut ended.returns));
         }
         if ended.is_empty() {
+            // A stream's answers keep their order, so this one would wait behind those of deferred acks.
+            if !is_deferrable && self.deferred.contains(&key.queue) {
+                self.hurry();
+            }
             let _ = reply.send(Ok(unsettled));
             return;
         }
@@ -60,6 +62,14 @@ impl Deliverer {
             let _ = reply.send(Ok(unsettled));
             self.replicate(key, ended, Vec::new(), None).await;
             return;
+        }
+        // With the most settlements in flight, no request is taken until one is applied.
+        let has_capacity = self.settling.len() + 1 < SETTLES_IN_FLIGHT_MAX;
+        if is_deferrable && has_capacity && ended.returns.is_empty() && ended.acks.len() <= COMMAND_RANGES_MAX
+        {
+            let command = ended.take_command(key, self.dispatcher.seek_count(key));
+            self.deferred.push_back(key.queue);
+            return self.submit(&command, true, unsettled, Some(reply)).await;
         }
         self.replicate(key, ended, unsettled, Some(reply)).await;
     }
@@ -226,6 +236,16 @@ impl Deliverer {
         unsettled: Vec<UnsettledRange>,
         reply: Option<SettleReply>,
     ) {
+        self.submit(command, false, unsettled, reply).await;
+    }
+
+    async fn submit(
+        &mut self,
+        command: &Command,
+        is_deferred: bool,
+        unsettled: Vec<UnsettledRange>,
+        reply: Option<SettleReply>,
+    ) {
         let key = match *command {
             Command::Settle { queue, group, .. }
             | Command::Change {
@@ -248,24 +268,58 @@ impl Deliverer {
                 && key.is_some_and(|key| self.dispatcher.is_waiting(key) || self.joining.contains_key(&key)));
         let outcome = match is_awaited {
             true => self.group.proposals().propose_later(ProposedCommand::for_shard(command), None).await,
+            false if is_deferred => {
+                self.group.proposals().propose_deferred(ProposedCommand::for_shard(command)).await
+            }
             false => self.group.proposals().propose_lazily(ProposedCommand::for_shard(command)).await,
         };
         let settling = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
-            OrderedStep::Settled(SettlementResult { key, ended, result, unsettled, reply })
+            OrderedStep::Settled(SettlementResult { key, ended, is_deferred, result, unsettled, reply })
         };
         self.settling.push_back(settling.boxed());
+    }
+
+    pub(super) fn flush_acks(&mut self, queue: QueueId, reply: SettleReply) {
+        if self.deferred.contains(&queue) {
+            self.answer_after_settlements(reply);
+        } else {
+            let _ = reply.send(Ok(Vec::new()));
+        }
     }
 
     /// Answers as for an empty settlement, behind those that are being replicated.
     pub(super) fn answer_after_settlements(&mut self, reply: SettleReply) {
         let (ended, result) = (InFlightCounts::default(), Ok(CommandOutcome::Shard(Outcome::Settled)));
-        let empty = SettlementResult { key: None, ended, result, unsettled: Vec::new(), reply: Some(reply) };
-        self.settling.push_back(std::future::ready(OrderedStep::Settled(empty)).boxed());
+        let empty = SettlementResult {
+            key: None,
+            ended,
+            is_deferred: false,
+            result,
+            unsettled: Vec::new(),
+            reply: Some(reply),
+        };
+        self.after_settlements(OrderedStep::Settled(empty));
+    }
+
+    /// Takes a step once all settlements so far are applied.
+    pub(super) fn after_settlements(&mut self, step: OrderedStep) {
+        self.hurry();
+        self.settling.push_back(std::future::ready(step).boxed());
+    }
+
+    /// Ends the wait of deferred acks, because something waits for them now.
+    pub(super) fn hurry(&self) {
+        if !self.deferred.is_empty() {
+            self.group.proposals().hurry();
+        }
     }
 
     /// Notes that a settlement is applied, and answers it. Returns false if it was not replicated.
     pub(super) fn on_settled(&mut self, settling: SettlementResult) -> bool {
+        if settling.is_deferred {
+            self.deferred.pop_front();
+        }
         if let Some(key) = settling.key {
             // Until now, the group may have had too many separate acks to be scanned.
             self.dispatcher.schedule_filter_scan(key);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::{FutureExt as _, future};
+use futures::FutureExt as _;
 use skein_node_core::{broker::Group, dispatch::GroupKey, offsets::OffsetSet};
 use skein_proto::ids::QueueId;
 use tokio::sync::oneshot;
@@ -31,7 +31,7 @@ impl Deliverer {
             Suspension::new(Arc::clone(&self.group), queue, unacked, is_legacy_group_in_use);
         self.dispatcher.suspend(queue, true);
         self.suspensions.push(ended.map(move |acked| (queue, acked.unwrap_or_default())).boxed());
-        self.settling.push_back(future::ready(OrderedStep::Suspended(suspension, reply)).boxed());
+        self.after_settlements(OrderedStep::Suspended(suspension, reply));
     }
 
     /// Lets a queue deliver again, without the messages that were acked meanwhile.

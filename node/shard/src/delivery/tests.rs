@@ -205,7 +205,8 @@ impl Leader {
 
     async fn release(&self, subscription: &LeaderSubscription, range: OffsetRange) {
         let releases = vec![(subscription.consumer(), range)];
-        let outcome = self.delivery.settle_with(KEY, Vec::new(), ReportedErrors::default(), releases).await;
+        let outcome =
+            self.delivery.settle_with(KEY, Vec::new(), ReportedErrors::default(), releases, false).await;
         assert_eq!(outcome.await, Ok(Vec::new()));
     }
 
@@ -511,7 +512,7 @@ async fn annotations_come_with_their_message_and_a_full_group_keeps_the_small_on
             is_excused: false,
             is_rejected: false,
         });
-        let outcome = leader.delivery.settle_with(KEY, Vec::new(), reported, releases).await;
+        let outcome = leader.delivery.settle_with(KEY, Vec::new(), reported, releases, false).await;
         assert_eq!(outcome.await, Ok(Vec::new()));
     }
     leader.counts().await;
