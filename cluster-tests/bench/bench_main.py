@@ -22,12 +22,14 @@ import cores
 import drivers
 import jetstream
 import pages
+import releases
 from apache import Java
 from harness import ISOLATED, allow_all_files, disk_mb_per_s, isolate, peer_program
-from loads import ALL_TOOL_LOADS, BY_AMQP, LATEST_RELEASE, LOADS, SOLOS, SYSTEMS, Options
+from loads import ALL_TOOL_LOADS, BY_AMQP, CURRENT, LATEST_RELEASE, LOADS, SOLOS, SYSTEMS, Options
 from measuring import Measurement, chosen_tools
 from peer_tools import perf_test_jars
-from results import FAILED, FAULTS, MEMORY, TIMED_OUT, VANISH, Results, System, amend
+from results import FAILED, FAULTS, IDLE, MEMORY, TIMED_OUT, VANISH, Results, System, amend
+from schedule import DEFAULT_SYSTEMS, turns, wanted_systems
 
 ROOT = Path(__file__).parents[2]
 
@@ -35,18 +37,16 @@ MEMORY_MIB = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**20
 # Skein's log cache takes up to 1/64 of the memory. The margin is for shards that get less of the filler.
 FILLER_MIB = max(512, MEMORY_MIB // 40)
 
-DEFAULT_SYSTEMS = [system for system in SYSTEMS if system not in SOLOS]
-
-Cluster = tuple[Callable[[drivers.Programs, Path], drivers.Driver], tuple[str, ...]]
-
-# These two run in each round, in alternating order.
-RELEASES: list[Cluster] = [(drivers.SkeinGrpc, ("skein",)), (drivers.SkeinGrpc, ("old",))]
-# These run once, between the rounds. Those of one list share a client, and follow each other.
-OTHERS: list[list[Cluster]] = [
-    [(drivers.SkeinAmqp, ("skein-amqp",)), (drivers.Rabbit, ("rabbitmq",))],
-    [(drivers.SkeinKafka, ("skein-kafka",)), (drivers.Kafka, ("kafka", "kafka-fsync"))],
-    [(drivers.Nats, ("nats",))],
-]
+DRIVERS: dict[str, Callable[[drivers.Programs, Path], drivers.Driver]] = {
+    "skein": drivers.SkeinGrpc,
+    "skein-amqp": drivers.SkeinAmqp,
+    "skein-kafka": drivers.SkeinKafka,
+    "rabbitmq": drivers.Rabbit,
+    "kafka": drivers.Kafka,
+    "kafka-fsync": drivers.Kafka,
+    "nats": drivers.Nats,
+    **dict.fromkeys(SOLOS, drivers.SkeinSolo),
+}
 
 # What a system needs in the tools' directory, and the program that installs it.
 JARS = ("java/dependency", "mvn")
@@ -62,7 +62,7 @@ NEEDS = {
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
     add = parser.add_argument
-    loads = [*(load.key for load in LOADS), *(load.key for load in ALL_TOOL_LOADS), MEMORY, *FAULTS]
+    loads = [*(load.key for load in LOADS), *(load.key for load in ALL_TOOL_LOADS), IDLE, MEMORY, *FAULTS]
     add("--systems", type=among(list(SYSTEMS)), default=[], help=f"only these, with commas: {', '.join(SYSTEMS)}")
     add("--loads", type=among(loads), default=[], help=f"only these, with commas: {', '.join(loads)}")
     for name, least, default, meaning in (
@@ -72,7 +72,7 @@ def parse() -> argparse.Namespace:
         ("--cold-mib", 16, 1024, "the data of a cold read; each of three readers gets half as much"),
         ("--filler-mib", 1, FILLER_MIB, "what is written after that data; it must exceed a node's log cache"),
         ("--jvm-warm-up", 0, 300, "the most seconds for Kafka's rate to settle; its client alone gets a quarter"),
-        ("--rounds", 1, 3, f"how often Skein runs through gRPC, in turn with {LATEST_RELEASE}"),
+        ("--rounds", 1, 3, f"how often Skein runs in turn with {LATEST_RELEASE}, and the README's loads run"),
         ("--kills", 0, 3, "how often the leader of each system is killed, and how often its host vanishes"),
         ("--kills-limit", 0, 12, "seconds after which a system gets no further fault of a kind"),
         ("--load-limit", 1, 60, "seconds that a load may take beyond its span and warm-up"),
@@ -88,7 +88,7 @@ def parse() -> argparse.Namespace:
     add("--results", type=Path, metavar="FILE", help="where the raw results go (default: bench.json among the tools)")
     add("--programs", type=Path, metavar="DIR", help="take skein-node, skein and amqp-load from here; build nothing")
     add("--node", type=Path, metavar="FILE", help="take this skein-node instead")
-    add("--old", type=Path, metavar="DIR", help=f"take skein-node and skein of {LATEST_RELEASE} from here")
+    add("--old", type=Path, metavar="DIR", help=f"take skein-node of {LATEST_RELEASE} from here")
     add("--tools", type=Path, metavar="DIR", help="where the peers are: rabbitmq-server/, java/ and nats/")
     options = parser.parse_args()
     if not (options.render or (options.programs and options.tools)):
@@ -125,8 +125,8 @@ def at_least(least: int) -> Callable[[str], int]:
 
 
 def is_installed(system: str, options: argparse.Namespace) -> bool:
-    if system == "old":
-        return options.old is not None
+    if system in CURRENT:
+        return options.old is not None and is_installed(CURRENT[system], options)
     return system not in NEEDS or bool((options.tools / NEEDS[system][0]).exists())
 
 
@@ -169,24 +169,13 @@ def machine(scratch: Path) -> dict[str, Any]:
     }
 
 
-def schedule(rounds: int) -> list[tuple[Cluster, bool]]:
-    """Returns the clusters in the order in which they run, and whether leaders are killed in each."""
-    order = []
-    for number in range(rounds):
-        order += [(cluster, number == rounds - 1) for cluster in RELEASES[:: -1 if number % 2 else 1]]
-        order += [(cluster, True) for group in OTHERS[number::rounds] for cluster in group]
-        order += [((drivers.SkeinSolo, (system,)), False) for system in SOLOS]
-    return order
-
-
 def programs_of(system: str, options: argparse.Namespace) -> drivers.Programs:
-    node, skein = options.node or options.programs / "skein-node", options.programs / "skein"
-    own, settings = skein, dict(options.set)
-    if system == "old":
-        node, own, settings = options.old / "skein-node", options.old / "skein", {}
-    if system in SOLOS:
-        settings["runtime.threads"] = str(SOLOS[system])
-    return drivers.Programs(node, skein, options.programs / "amqp-load", options.tools, own, settings)
+    node, settings = options.node or options.programs / "skein-node", dict(options.set)
+    if system in CURRENT:
+        node, settings = options.old / "skein-node", {}
+    if threads := SOLOS.get(CURRENT.get(system, system)):
+        settings["runtime.threads"] = str(threads)
+    return drivers.Programs(node, options.programs / "skein", options.programs / "amqp-load", options.tools, settings)
 
 
 def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
@@ -205,17 +194,14 @@ def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
     if VANISH in faults and not shutil.which("nft"):
         print(f"{VANISH} is skipped: it needs nft, of nftables, on the path", flush=True)
         faults.remove(VANISH)
-    for number, ((make, keys), has_kills) in enumerate(schedule(settings.rounds)):
-        systems = [system for system in keys if system in wanted and is_installed(system, options)]
-        if not systems:
-            continue
-        driver = make(programs_of(systems[0], options), scratch / f"{number}-{systems[0]}")
-        found = {
-            key: results["systems"].setdefault(key, System(version=driver.version(), reports={})) for key in systems
-        }
-        Measurement(driver, settings, found).run(options.loads, faults if has_kills else [])
-        for data in driver.cluster.directory.glob("data*"):
-            shutil.rmtree(data)
+    installed = [system for system in wanted_systems(options.systems) if is_installed(system, options)]
+    for number, turn in enumerate(turns(installed, settings.rounds)):
+        first = turn.systems[0]
+        driver = DRIVERS[CURRENT.get(first, first)](programs_of(first, options), scratch / f"{number}-{first}")
+        version = driver.version()
+        found = {key: results["systems"].setdefault(key, System(version=version, reports={})) for key in turn.systems}
+        Measurement(driver, settings, found).run(options.loads, faults if turn.has_faults else [], turn.tool_rounds)
+        driver.delete_data()
         results["minutes"] = round((time.monotonic() - begun) / 60, 1)
         saved.write_text(json.dumps(results))
     return results
@@ -243,7 +229,7 @@ def main() -> None:
         return publish(published_with(results) if options.only_failovers else results)
     if ISOLATED not in os.environ:
         for programs in (programs_of(system, options) for system in ("skein", "old") if is_installed(system, options)):
-            for program in (programs.node, programs.own_command_line):
+            for program in (programs.node, programs.command_line):
                 if not program.is_file():
                     sys.exit(f"there is no program {program}")
         if not (options.cores or options.archive):
@@ -255,12 +241,12 @@ def main() -> None:
         return archive_bench.run(programs, options.archive, options.rounds)
     if options.cores:
         programs = programs_of("skein", options)
-        return cores.run(programs.node, programs.own_command_line, programs.sections(), options.seconds)
+        return cores.run(programs.node, programs.command_line, programs.sections(), options.seconds)
     scratch, saved = Path(tempfile.mkdtemp(prefix="skein-bench-")), options.results or options.tools / "bench.json"
     saved.parent.mkdir(parents=True, exist_ok=True)
     print(f"logs are in {scratch}, which stays after a failure; raw results go to {saved}", flush=True)
     results = measure(options, scratch, saved)
-    tables = (draw(results) for draw in (pages.comparisons, pages.tool_cpu, pages.ratios, pages.earlier_release))
+    tables = [draw(results) for draw in (pages.comparisons, pages.tool_cpu, pages.ratios)] + releases.tables(results)
     print(*(f"\n{table}\n" for table in tables if table.startswith("|")), sep="", end="")
     if options.systems or options.loads or options.set:
         print(f"\na part of a run is not published; --render {saved} does that, and --only-failovers keeps the rest")

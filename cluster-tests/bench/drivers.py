@@ -1,10 +1,11 @@
 """For each cluster: how its load generator is run, and how a leader is found, killed and brought back."""
 
 import json
+import shutil
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import apache
@@ -25,8 +26,6 @@ class Programs:
     command_line: Path
     amqp_load: Path
     tools: Path
-    # The `skein` of the node's own release.
-    own_command_line: Path
     # For Skein's nodes: values in TOML, by `section.key`.
     settings: dict[str, str]
 
@@ -84,6 +83,10 @@ class Driver(ABC):
     def process_id(self, node: int) -> int:
         return self.cluster.running[f"node-{node}"].pid
 
+    def delete_data(self) -> None:
+        for data in self.cluster.directory.glob("data*"):
+            shutil.rmtree(data)
+
     def close(self) -> None:  # noqa: B027 (most drivers hold nothing)
         """Ends a generator that has stayed for several loads."""
 
@@ -104,11 +107,17 @@ class OnSkein(Driver):
         self.cluster.start(node)
         self.cluster.wait_ready(node)
 
+    def renew(self, name: str, value: str) -> None:
+        """Replaces the cluster with an empty one that also has this setting. A client's JVM stays warm."""
+        self.cluster.__exit__()
+        self.delete_data()
+        self.cluster.sections = replace(self.programs, settings={name: value} | self.programs.settings).sections()
+        self.cluster.__enter__()
+
     def skein(self, *arguments: str) -> list[str]:
-        # Releases pace differently, and bursts cost a broker less, so one generator paces for all.
-        program = self.programs.command_line if "--rate" in arguments else self.programs.own_command_line
+        # This tree's generator drives both releases, so that they get the same arrivals and the same counters.
         servers = ",".join(f"127.0.0.1:{7100 + node}" for node in self.cluster.nodes)
-        return [str(program), "--servers", servers, "--json", *arguments]
+        return [str(self.programs.command_line), "--servers", servers, "--json", *arguments]
 
     def leaders(self) -> dict[str, int | None]:
         lines = subprocess.check_output(self.skein("queue", "list"), timeout=CALL_LIMIT_S).splitlines()

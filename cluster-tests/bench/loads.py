@@ -4,7 +4,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
 
-Metric = Literal["rate", "cpu", "p50", "p99", "memory", "gap", "rchar", "disk", "tool-cpu"]
+Counter = Literal["entries", "per-entry", "writes", "segments", "sleeps", "faults", "rchar", "disk"]
+Metric = Literal["rate", "cpu", "p50", "p99", "memory", "gap", "tool-cpu", "idle-cpu"] | Counter
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,8 @@ class Load:
     is_optional: bool = False
     # How many spans it is measured for. A node that confirms in bursts, seconds apart, needs more than one.
     spans: int = 1
+    # A setting and its value, with which this tree's nodes form a new cluster. Other systems keep their defaults.
+    setting: tuple[str, str] | None = None
 
     def arguments(self) -> list[str]:
         """Returns the options that all load generators understand."""
@@ -59,6 +62,12 @@ TOPIC_4000 = replace(
     TOPIC_400, key="topic-4000", title="A topic to 4,000 queues, no consumers", queues=4000, bindings=4000, spans=2
 )
 PACED = Load("paced", "1,000 messages a second", "cpu", rate=1000)
+PACED_MANY = replace(
+    PACED, key="paced-many", title="1,000 a second over 100 queues", queues=100, producers=100, consumers=100
+)
+SPACED = replace(
+    PACED_MANY, key="spaced", title=f"{PACED_MANY.title}, 10 ms setting", setting=("raft.entry_interval_ms", "10")
+)
 SMALL = Load("small", "Pipelined, 100 B", size=100)
 LARGE = Load("large", "Pipelined, 1 KiB")
 
@@ -66,7 +75,10 @@ LOADS = (
     MANY,
     replace(MANY, key="many-apart", title="100 queues, a connection per client", has_connection_per_client=True),
     Load("fan-in", "One queue, 100 producers, one in flight each", producers=100, window=1),
+    Load("slow", "100 messages a second", "cpu", rate=100),
     PACED,
+    PACED_MANY,
+    SPACED,
     SINGLE,
     SMALL,
     LARGE,
@@ -127,6 +139,17 @@ OPTIONAL_TOOL_LOADS = (
 )
 ALL_TOOL_LOADS = TOOL_LOADS + OPTIONAL_TOOL_LOADS
 
+# The README's table. These loads run `--rounds` times.
+README_LOADS = {
+    "perf-pipelined": "RabbitMQ's PerfTest, 1 KiB, pipelined",
+    "perf-single": "RabbitMQ's PerfTest, one message at a time",
+    "produce-small": "Kafka's producer, 100 B, 1 partition",
+    "produce-64": "Kafka's producer, 1 KiB, 64 partitions",
+    "produce-64-batched": "the same with batches of 512 KiB",
+    "cold": "Kafka's consumer, 1 KiB from disk, 1 partition",
+    "cold-64": "Kafka's consumer, 1 KiB from disk, 64 partitions",
+}
+
 LATEST_RELEASE = "88e3fe2f"
 
 # Clusters of one node, and their runtime threads. They run only if `--systems` names them.
@@ -144,6 +167,10 @@ SYSTEMS = {
     "solo-1": "Skein, one node, 1 thread",
     "solo-2": "Skein, one node, 2 threads",
 }
+
+# For each system of this tree, the same with the nodes of the latest release.
+OLD = {"skein": "old", "skein-amqp": "old-amqp", "skein-kafka": "old-kafka"} | {solo: f"old-{solo}" for solo in SOLOS}
+CURRENT = {old: system for system, old in OLD.items()}
 
 # What is compared: Skein's own protocol with each peer, and then each peer with Skein under the same client.
 PAIRS = (

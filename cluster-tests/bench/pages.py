@@ -3,19 +3,19 @@
 import json
 import re
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
 
 import chart
-from loads import ALL_TOOL_LOADS, LOADS, SOLOS, SYSTEMS, TOOL_LOADS, TOPIC_400, TOPIC_4000, Metric
+from loads import ALL_TOOL_LOADS, LOADS, README_LOADS, SOLOS, SYSTEMS, TOOL_LOADS, Metric, ToolLoad
 from results import (
     CLUSTER_ROWS,
     FAULT_ROWS,
-    HEADLINES,
+    IDLE,
+    IDLE_ROWS,
     MEMORY_AT_ONCE,
     WARM_UP,
-    Figure,
     Loss,
     Results,
     Row,
@@ -24,22 +24,31 @@ from results import (
     columns,
     compared,
     figure,
+    fraction,
     losses,
     pairs,
-    quotient,
+    quotients,
     reports_of,
     was_run,
 )
-from wording import MEANINGS, amount, number, times
+from wording import amount, number, table, times, title
 
 PUBLISHED = "docs/learn/performance.json"
 PAGE = "docs/learn/performance.md"
 COMMANDS_PAGE = "docs/contribute/benchmarks.md"
+README = "README.md"
 PAGE_COLUMNS = 120
 
 NO_PEER = "No peer was measured."
 
 LOAD_METRICS: tuple[Metric, ...] = ("rate", "cpu", "p50", "p99")
+
+CPU_HEADING = ("Skein's CPU", "Peer's CPU")
+
+COUNTER_TABLES: dict[str, tuple[Metric, Metric]] = {
+    "Raft entries / durable writes, per message": ("entries", "writes"),
+    "TCP segments / sleeps of the nodes' threads, per message": ("segments", "sleeps"),
+}
 
 DURABILITY = {
     **dict.fromkeys(("skein", "skein-amqp", "skein-kafka"), "fsynced on two of three nodes"),
@@ -57,6 +66,7 @@ def files(results: Results, root: Path) -> dict[str, str]:
         PUBLISHED: json.dumps(results, indent=1) + "\n",
         PAGE: fill((root / PAGE).read_text(), sections(results)),
         COMMANDS_PAGE: fill((root / COMMANDS_PAGE).read_text(), {"loads": load_list()}),
+        README: fill((root / README).read_text(), {"tools": readme_table(results)}),
         "docs/images/performance.svg": chart.draw(results),
     }
 
@@ -81,9 +91,9 @@ def sections(results: Results) -> dict[str, str]:
         "comparisons": comparisons(results),
         "losses": loss_list(lost) if headlines else NO_PEER,
         "rate": load_table(results, "rate"),
-        "cpu": load_table(results, "cpu"),
+        "cpu": "\n\n".join([load_table(results, "cpu"), *counter_tables(results)]),
         "latency": load_table(results, "p50", "p99"),
-        "cluster": cluster_table(results),
+        "cluster": "\n\n".join([cluster_table(results), *idle_tables(results)]),
     }
 
 
@@ -115,18 +125,42 @@ def conditions(results: Run) -> str:
 
 
 def comparisons(results: Results) -> str:
-    wanted = []
-    for tool_load in TOOL_LOADS:
-        wanted.append((Row(tool_load.key, tool_load.title, tool_load.metric), tool_load.systems))
-        if tool_load.metric == "rchar":
-            wanted.append((Row(tool_load.key, tool_load.title, "disk"), tool_load.systems))
     rows = []
-    for row, (ours, theirs) in wanted:
-        if reports_of(results, theirs, row.key):
-            amounts = [amount(figure(results, system, row), row.metric) for system in (ours, theirs)]
-            ratio = advantage(results, ours, theirs, row)
-            rows.append([title(row), SYSTEMS[theirs], *amounts, "" if ratio is None else marked(ratio)])
-    return table(["Load", "Peer", "On Skein", "On the peer", "Ratio"], rows, 2) if rows else NO_PEER
+    for load in compared_tools(results):
+        wanted = [Row(load.key, load.title, load.metric)]
+        if load.metric == "rchar":
+            wanted.append(Row(load.key, load.title, "disk"))
+        rows += [[title(row), SYSTEMS[load.systems[1]], *tool_cells(results, load, row)] for row in wanted]
+    return table(["Load", "Peer", "On Skein", "On the peer", "Ratio", *CPU_HEADING], rows, 2) if rows else NO_PEER
+
+
+def readme_table(results: Results) -> str:
+    loads = {load.key: load for load in compared_tools(results)}
+    wanted = [Row(key, name, "rate") for key, name in README_LOADS.items() if key in loads]
+    if not wanted:
+        return NO_PEER
+    rounds = len(reports_of(results, loads[wanted[0].key].systems[1], wanted[0].key))
+    basis = f"Medians of {rounds} rounds, with the range of their ratios," if rounds > 1 else "One round,"
+    note = f"{basis} on {results['date']}. CPU is that of the three brokers, per message."
+    rows = [[row.title, *tool_cells(results, loads[row.key], row)] for row in wanted]
+    return f"{table(['Tool and load', 'Skein', 'Peer', 'Ratio', *CPU_HEADING], rows)}\n\n{note}"
+
+
+def compared_tools(results: Results) -> list[ToolLoad]:
+    return [load for load in TOOL_LOADS if reports_of(results, load.systems[1], load.key)]
+
+
+def tool_cells(results: Results, load: ToolLoad, row: Row) -> list[str]:
+    """Returns both figures, their ratio with its range, and beside rates the brokers' CPU."""
+    ours, theirs = load.systems
+    ratio, each = advantage(results, ours, theirs, row), quotients(*fraction(results, ours, theirs, row))
+    ends = f" ({times(min(each))}–{times(max(each))})".replace("×", "") if len(each) > 1 else ""
+    cpu = [amount(figure(results, system, Row(row.key, "", "cpu")), "cpu") for system in load.systems]
+    return [
+        *(amount(figure(results, system, row), row.metric) for system in load.systems),
+        "" if ratio is None else marked(ratio) + ends,
+        *(cpu if row.metric == "rate" else ["", ""]),
+    ]
 
 
 def tool_cpu(results: Results) -> str:
@@ -172,10 +206,6 @@ def pair_name(ours: str, theirs: str) -> str:
     return f"vs {SYSTEMS[theirs]}" + ("" if ours == "skein" else ", same client")
 
 
-def title(row: Row) -> str:
-    return row.title if row.metric in ("rate", "memory") else f"{row.title}: {MEANINGS[row.metric]}"
-
-
 def loss_list(lost: Iterable[Loss]) -> str:
     def against(loss: Loss) -> str:
         return f"{'no result' if loss.ratio is None else times(loss.ratio)} {pair_name(loss.ours, loss.theirs)}"
@@ -188,13 +218,29 @@ def load_rows(metric: Metric) -> list[Row]:
     return [Row(load.key, load.title, metric) for load in LOADS]
 
 
-def load_table(results: Results, *metrics: Metric) -> str:
+def counter_tables(results: Results) -> Iterator[str]:
+    for heading, metrics in COUNTER_TABLES.items():
+        rows = load_rows(metrics[0])
+        if systems := [its for its in columns(results) if any(figure(results, its, row).values for row in rows)]:
+            yield f"### {heading}\n\n{load_table(results, *metrics, systems=systems)}"
+
+
+def idle_tables(results: Results) -> Iterator[str]:
+    if was_run(results, IDLE):
+        rows = [
+            [SYSTEMS[system], *(amount(figure(results, system, row), row.metric) for row in IDLE_ROWS)]
+            for system in columns(results)
+        ]
+        yield table(["A new, idle cluster", "CPU of all nodes", "memory"], rows)
+
+
+def load_table(results: Results, *metrics: Metric, systems: list[str] | None = None) -> str:
     def cell(system: str, key: str) -> str:
         parts = [amount(figure(results, system, Row(key, "", metric)), metric, has_unit=False) for metric in metrics]
         has_result = figure(results, system, Row(key, "", metrics[0])).values
         return " / ".join(parts) if has_result else parts[0]
 
-    systems = columns(results)
+    systems = systems or columns(results)
     loads = [load for load in LOADS if was_run(results, load.key)]
     rows = [[load.title, *(cell(system, load.key) for system in systems)] for load in loads]
     return table(["", *(SYSTEMS[system] for system in systems)], rows)
@@ -211,37 +257,11 @@ def cluster_table(results: Results) -> str:
     return table(["", "memory as the last load ends", "after a pause", *faults], rows)
 
 
-def earlier_release(results: Results) -> str:
-    if not {"skein", "old"} <= set(results["systems"]):
-        return "The two were not both measured."
-
-    def spread(of: Figure, metric: Metric) -> str:
-        ends = f" ({number(min(of.values))}–{number(max(of.values))})" if len(of.values) > 1 else ""
-        return amount(of, metric) + ends
-
-    def ratio(above: Figure, below: Figure) -> str:
-        return "" if (found := quotient(above, below)) is None else f"{found:.2f}"
-
-    rows, by_key = [], {row.key: row for row in HEADLINES}
-    for row in (row for row in HEADLINES if was_run(results, row.key)):
-        then, now = figure(results, "old", row), figure(results, "skein", row)
-        rows.append([title(row), spread(then, row.metric), spread(now, row.metric), ratio(now, then)])
-        if row.key == TOPIC_4000.key:
-            fewer = [figure(results, system, by_key[TOPIC_400.key]) for system in ("old", "skein")]
-            rows.append(["The rate with 4,000 ÷ that with 400", ratio(then, fewer[0]), ratio(now, fewer[1]), ""])
-    return table(["", results["release"], "now", f"now ÷ {results['release']}"], rows)
-
-
 def load_list() -> str:
     rows = []
     for load in LOADS:
         words = [*load.arguments(), *(["--connection-per-client"] if load.has_connection_per_client else [])]
-        rows.append([load.title, f"`{load.key}`", f"`{' '.join(words)}`"])
+        setting = f"; this tree's nodes have `{' = '.join(load.setting)}`" if load.setting else ""
+        rows.append([load.title, f"`{load.key}`", f"`{' '.join(words)}`{setting}"])
     rows += [[load.title, f"`{load.key}`", load.options and f"`{load.options}`"] for load in ALL_TOOL_LOADS]
     return table(["load", "name", "options of `skein bench`, or of the tool that produces"], rows, 3)
-
-
-def table(heading: list[str], rows: list[list[str]], text_columns: int = 1) -> str:
-    rule = "|" + "---|" * text_columns + "--:|" * (len(heading) - text_columns)
-    first, *rest = (f"| {' | '.join(row)} |" for row in [heading, *rows])
-    return "\n".join([first, rule, *rest])

@@ -3,10 +3,8 @@
 import json
 import os
 import signal
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
 from itertools import count, pairwise
 from pathlib import Path
 from statistics import fmean
@@ -15,14 +13,15 @@ import pika
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+import counters
 import many_partitions
 import progress
 from apache import SERVERS, Java
 from drivers import Driver, Span
 from generator import Generator
-from harness import Skein, cpu_seconds, resident_kib, wait_until
+from harness import Skein, resident_kib, wait_until
 from loads import LARGE_BATCHES, PACED, Options, ToolLoad
-from results import Report
+from results import KEYS, Report
 
 # The language decides how the tools print numbers.
 JVM = ("-Xms512m", "-Xmx512m", "-Duser.language=en", "-Duser.country=US")
@@ -33,30 +32,14 @@ RECORDS_PER_MIB = 2**20 // RECORD_BYTES
 FILLER_PARTITIONS = 64
 # For how long a consumer may be stopped while others start.
 PAUSE_MS_MAX = 120_000
+# Reads of the same data that precede a cold read, in the same JVM.
+WARM_UP_READS = 3
 # Filling or reading times out below this rate.
 MIB_PER_S_MIN = 5
 
 
 def perf_test_jars(tools: Path) -> Java:
     return Java(tools, "perf-test", Path(__file__).parent)
-
-
-@dataclass(frozen=True)
-class Usage:
-    """Counters at one moment."""
-
-    at: float
-    broker_cpu: float
-    tool_cpu: float
-
-    def per_message(self, earlier: "Usage", rate: float) -> Report:
-        millions = rate * (self.at - earlier.at) / 1e6
-        if not millions:
-            raise RuntimeError("no message got through")
-        return {
-            "broker_cpu_us_per_msg": (self.broker_cpu - earlier.broker_cpu) / millions,
-            "tool_cpu_us_per_msg": (self.tool_cpu - earlier.tool_cpu) / millions,
-        }
 
 
 class ToolRun:
@@ -68,36 +51,54 @@ class ToolRun:
         self.limit_s = options.load_limit + 2 * options.tool_seconds
         self.data_limit_s = options.load_limit + max(options.cold_mib, options.filler_mib) / MIB_PER_S_MIN
 
-    def run(self) -> Report:
-        with self.cleanup:
-            report: Report = getattr(self, self.load.method)()
-        return report
+    def run(self, rounds: int) -> Iterator[Report]:
+        if self.load.method == "read_cold":
+            with self.cleanup:
+                yield from self.read_cold(rounds)
+            return
+        for _ in range(rounds):
+            os.sync()
+            with self.cleanup:
+                report: Report = getattr(self, self.load.method)()
+            yield report
 
     def produce(self) -> Report:
         tool = self.producer(self.topic(self.load.count), 2**40, self.load.size, self.load.options)
         return self.second_half(tool, progress.of_producer)
 
     def perf_test(self) -> Report:
-        queues = self.load.count
-        self.cleanup.callback(delete_queues, [f"{self.name}-{number + 1}" for number in range(queues)])
+        queues, name = self.load.count, f"{self.name}-{next(self.numbers)}"
+        self.cleanup.callback(delete_queues, [f"{name}-{number + 1}" for number in range(queues)])
         # The tool picks a node at random for each connection, which would decide the result with few of them.
         nodes = ",".join(f"amqp://127.0.0.1:{port}" for port in Skein.ports[:queues])
         words = f"--uris {nodes} --quorum-queue --size {self.load.size} {self.load.options}"
-        words += f" --queue-pattern {self.name}-%d --queue-pattern-from 1 --queue-pattern-to {queues}"
+        words += f" --queue-pattern {name}-%d --queue-pattern-from 1 --queue-pattern-to {queues}"
         command = perf_test_jars(self.driver.programs.tools).command("com.rabbitmq.perf.PerfTest", JVM)
         return self.second_half(self.start(command, words), progress.of_perf_test)
 
-    def read_cold(self) -> Report:
+    def read_cold(self, rounds: int) -> Iterator[Report]:
+        """All rounds share the data and the JVM, whose compiler takes much of the CPU during its first reads."""
         (topic,) = self.cold_topics(1, self.options.cold_mib)
-        before, tool = self.bytes_read(), self.consumer(topic, self.options.cold_mib)
-        # The first line comes with the first records, so the JVM's start and the group's join do not count.
+        tool = self.start(self.java.command("proof.Reads", JVM), "")
+        for _ in range(WARM_UP_READS):
+            self.read_topic(tool, topic)
+        for _ in range(rounds):
+            self.driver.cluster.evict_data()
+            yield self.read_topic(tool, topic)
+
+    def read_topic(self, tool: Generator, topic: str) -> Report:
+        brokers, mib = self.driver.cluster.process_ids(), self.options.cold_mib
+        before, faults = self.bytes_read(), counters.page_faults(brokers)
+        tool.send(self.consumer_arguments(topic, mib))
+        # The first line comes with the first records, so the group's join does not count.
         counts = filter(None, map(progress.of_consumer, tool.lines(self.data_limit_s)))
         samples = [(records, self.usage(tool.process.pid)) for records in counts]
         if len(samples) < 2:
             raise RuntimeError("the read was too short to measure; raise --cold-mib")
         (first, begun), (last, ended) = samples[0], samples[-1]
         rate = (last - first) / (ended.at - begun.at)
-        reads = self.reads_per_byte(before, self.options.cold_mib * RECORDS_PER_MIB)
+        reads = self.reads_per_byte(before, mib * RECORDS_PER_MIB)
+        reads[KEYS["faults"]] = (counters.page_faults(brokers) - faults) / mib
         return {"received_per_s": rate} | ended.per_message(begun, rate) | reads
 
     def read_one_partition(self) -> Report:
@@ -165,18 +166,19 @@ class ToolRun:
 
     def second_half(self, tool: Generator, parse: Callable[[str], dict[str, float]]) -> Report:
         """Lets a tool warm up for `--tool-seconds` from its first figures, and averages those of as long again."""
-        samples: list[tuple[dict[str, float], Usage]] = []
+        samples: list[tuple[dict[str, float], counters.Reading]] = []
         seconds, started = self.options.tool_seconds, None
         for figures in filter(None, map(parse, tool.lines(self.limit_s))):
             now = self.usage(tool.process.pid)
             started = started or now.at
             if round(now.at - started) >= seconds:
-                samples.append((figures, now))
+                samples.append((figures, now if samples else counters.read_all(self.driver.cluster, tool.process.pid)))
                 if round(now.at - samples[0][1].at) >= seconds:
                     # A stall makes an interval longer.
                     lengths = [later.at - earlier.at for (_, earlier), (_, later) in pairwise(samples)]
                     report = {key: fmean([its[key] for its, _ in samples[1:]], lengths) for key in figures}
-                    return report | now.per_message(samples[0][1], report["confirmed_per_s"])
+                    ended = counters.read_all(self.driver.cluster, tool.process.pid)
+                    return report | ended.per_message(samples[0][1], report["confirmed_per_s"])
         raise RuntimeError(f"the tool has ended early: {' / '.join(tool.last_lines)}")
 
     def cold_topics(self, number: int, mib: int) -> list[str]:
@@ -202,24 +204,28 @@ class ToolRun:
 
     def producer(self, topic: str, records: int, size: int, options: str) -> Generator:
         words = f"--record-size {size} --throughput -1 --reporting-interval 1000 --command-property acks=all {options}"
-        return self.kafka_tool("ProducerPerformance", topic, records, words)
+        return self.kafka_tool("ProducerPerformance", f"{selection(topic, records)} {words}")
 
     def consumer(self, topic: str, mib: int) -> Generator:
-        words = f"--group {topic} --show-detailed-stats --reporting-interval 50 --timeout {PAUSE_MS_MAX}"
-        words += "".join(f" --command-property {name}.timeout.ms={PAUSE_MS_MAX}" for name in ("session", "request"))
-        return self.kafka_tool("ConsumerPerformance", topic, mib * RECORDS_PER_MIB, words)
+        return self.kafka_tool("ConsumerPerformance", self.consumer_arguments(topic, mib))
 
-    def kafka_tool(self, name: str, topic: str, records: int, words: str) -> Generator:
-        command = self.java.command(f"org.apache.kafka.tools.{name}", JVM)
-        return self.start(command, f"--bootstrap-server {SERVERS} --topic {topic} --num-records {records} {words}")
+    def consumer_arguments(self, topic: str, mib: int) -> str:
+        # A new group reads from the beginning.
+        group = f"{topic}-{next(self.numbers)}"
+        words = f"--group {group} --show-detailed-stats --reporting-interval 50 --timeout {PAUSE_MS_MAX}"
+        words += "".join(f" --command-property {name}.timeout.ms={PAUSE_MS_MAX}" for name in ("session", "request"))
+        return f"{selection(topic, mib * RECORDS_PER_MIB)} {words}"
+
+    def kafka_tool(self, name: str, words: str) -> Generator:
+        return self.start(self.java.command(f"org.apache.kafka.tools.{name}", JVM), words)
 
     def start(self, command: list[str], words: str) -> Generator:
         tool = Generator([*command, *words.split()])
         self.cleanup.callback(tool.kill)
         return tool
 
-    def usage(self, tool_id: int) -> Usage:
-        return Usage(time.monotonic(), cpu_seconds(self.driver.cluster.process_ids()), cpu_seconds([tool_id]))
+    def usage(self, tool_id: int) -> counters.Reading:
+        return counters.read_times(self.driver.cluster, tool_id)
 
     def bytes_read(self) -> dict[str, int]:
         """`rchar` is what the brokers' system calls have read, and `read_bytes` what the disk has read for them."""
@@ -229,6 +235,10 @@ class ToolRun:
     def reads_per_byte(self, before: dict[str, int], records: int) -> Report:
         fetched = records * RECORD_BYTES
         return {f"{key}_per_byte": (after - before[key]) / fetched for key, after in self.bytes_read().items()}
+
+
+def selection(topic: str, records: int) -> str:
+    return f"--bootstrap-server {SERVERS} --topic {topic} --num-records {records}"
 
 
 def is_ending(reader: Generator, mib: int) -> bool:

@@ -10,10 +10,12 @@ from loads import LOADS, PAIRS, SYSTEMS, Metric
 # What a load generator has printed, or under the key `missing` one of the following.
 Report = dict[str, Any]
 FAILED, TIMED_OUT, NO_COUNTERPART, NOT_RUN = "failed", "timed out", "no counterpart", "not run"
+# A report lacks this figure.
+NOT_COUNTED = "not counted"
 
 # What is reported beside those of the loads.
 MEMORY, MEMORY_AT_ONCE, KILL, VANISH = "memory", "memory-now", "kill", "vanish"
-WARM_UP = "warm-up"
+WARM_UP, IDLE = "warm-up", "idle"
 FAULTS = (KILL, VANISH)
 
 KEYS: dict[Metric, str] = {
@@ -23,7 +25,14 @@ KEYS: dict[Metric, str] = {
     "disk": "read_bytes_per_byte",
     "memory": "rss_mib",
     "gap": "gap_ms_max",
+    "idle-cpu": "cpu_ms_per_s",
+    "entries": "entries_per_msg",
+    "writes": "durable_writes_per_msg",
+    "segments": "tcp_segments_per_msg",
+    "sleeps": "broker_sleeps_per_msg",
+    "faults": "page_faults_per_mib",
 }
+COUNTERS: tuple[Metric, ...] = ("entries", "writes", "segments", "sleeps")
 
 
 class System(TypedDict):
@@ -57,10 +66,16 @@ class Row:
 
 @dataclass(frozen=True)
 class Figure:
-    # Of the rounds or kills that had a result.
-    values: tuple[float, ...]
-    # Why each of the others had none.
-    missing: tuple[str, ...]
+    # For each round or kill, its result or why it had none.
+    rounds: tuple[float | str, ...]
+
+    @property
+    def values(self) -> list[float]:
+        return [found for found in self.rounds if not isinstance(found, str)]
+
+    @property
+    def missing(self) -> list[str]:
+        return [found for found in self.rounds if isinstance(found, str)]
 
     @property
     def median(self) -> float | None:
@@ -82,7 +97,8 @@ class Loss:
 
 FAULT_ROWS = (Row(KILL, "Leader killed", "gap"), Row(VANISH, "Leader's host vanishes", "gap"))
 CLUSTER_ROWS = (Row(MEMORY, "Memory after all loads", "memory"), *FAULT_ROWS)
-HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS), *CLUSTER_ROWS)
+IDLE_ROWS = (Row(IDLE, "A new, idle cluster", "idle-cpu"), Row(IDLE, "Memory of a new, idle cluster", "memory"))
+HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS), *IDLE_ROWS, *CLUSTER_ROWS)
 
 
 def amend(results: Results, later: Results) -> None:
@@ -111,26 +127,44 @@ def was_run(results: Results, key: str) -> bool:
 
 def figure(results: Results, system: str, row: Row) -> Figure:
     reports = reports_of(results, system, row.key) or [{"missing": NOT_RUN}]
-    values = tuple(value(report, row.metric) for report in reports if "missing" not in report)
-    return Figure(values, tuple(report["missing"] for report in reports if "missing" in report))
+    return Figure(tuple(report.get("missing") or value(report, row.metric) for report in reports))
 
 
-def value(report: Report, metric: Metric) -> float:
+def value(report: Report, metric: Metric) -> float | str:
     if metric == "rate":
-        return min(float(report[key]) for key in ("confirmed_per_s", "received_per_s") if key in report)
-    if metric in ("p50", "p99"):
-        return float(report["confirm_ms"][metric])
-    return float(report[KEYS[metric]])
+        found = rate(report) if {"confirmed_per_s", "received_per_s"} & set(report) else None
+    elif metric in ("p50", "p99"):
+        found = report.get("confirm_ms", {}).get(metric)
+    elif metric == "per-entry":
+        found = 1 / entries if (entries := report.get(KEYS["entries"])) else None
+    else:
+        found = report.get(KEYS[metric])
+    return NOT_COUNTED if found is None else float(found)
+
+
+def rate(report: Report) -> float:
+    return min(float(report[key]) for key in ("confirmed_per_s", "received_per_s") if key in report)
 
 
 def quotient(above: Figure, below: Figure) -> float | None:
     return above.median / below.median if above.median is not None and below.median else None
 
 
+def quotients(above: Figure, below: Figure) -> list[float]:
+    """Divides round by round, where both have a result."""
+    rounds = zip(above.rounds, below.rounds, strict=False)
+    return [one / other for one, other in rounds if not isinstance(one, str) and not isinstance(other, str) and other]
+
+
 def advantage(results: Results, ours: str, theirs: str, row: Row) -> float | None:
     """Returns how many times better our figure is: below 1, it is worse."""
-    figures = figure(results, ours, row), figure(results, theirs, row)
-    return quotient(*figures) if row.metric == "rate" else quotient(*reversed(figures))
+    return quotient(*fraction(results, ours, theirs, row))
+
+
+def fraction(results: Results, ours: str, theirs: str, row: Row) -> tuple[Figure, Figure]:
+    """Returns the numerator and the denominator of our advantage."""
+    above, below = (ours, theirs) if row.metric == "rate" else (theirs, ours)
+    return figure(results, above, row), figure(results, below, row)
 
 
 def columns(results: Results) -> list[str]:

@@ -1,15 +1,21 @@
 """Tests how results become tables and a chart, and how generators are followed. No broker is started."""
 
 import json
+import os
+import resource
 import sys
+import time
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
 import chart
+import counters
 import pages
 import progress
+import releases
+import schedule
 import vanishing
 from generator import Generator
 from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, amend, losses
@@ -89,10 +95,67 @@ def test_every_loss_is_listed_however_narrow(results):
 
 
 def test_the_earlier_release_is_compared_row_by_row(results):
-    table = pages.earlier_release(results)
-    assert cells(table, "100 queues, one") == ["4,000/s", "10,000/s (9,000–30,000)", "2.50"]
-    assert cells(table, "A topic to 4,000") == ["timed out", "6,000/s", ""]
+    (table,) = releases.tables(results)
+    assert cells(table, "100 queues, one message in flight each |") == ["4,000/s", "10,000/s (9,000–30,000)", "2.50"]
+    assert cells(table, "A topic to 4,000 queues, no consumers |") == ["timed out", "6,000/s", ""]
     assert cells(table, "The rate with 4,000") == ["", "0.75", ""]
+    assert cells(table, "Pipelined, 100 B") == ["not run", "timed out", ""]
+
+
+def test_a_ratios_range_pairs_the_rounds_despite_a_failed_one(results):
+    results["systems"]["old"]["reports"]["many"] = [{"missing": FAILED}, report(10_000), report(5_000)]
+    assert cells(releases.tables(results)[0], "100 queues, one message in flight each |")[2] == "1.33 (2.00–3.00)"
+
+
+def test_two_threads_are_compared_with_one(results):
+    cpu = {"solo-1": 10, "solo-2": 12, "old-solo-1": 10, "old-solo-2": 15}
+    results["systems"] = {system: {"reports": {"small": [report(1, cpu=us)]}} for system, us in cpu.items()}
+    ratios = [cells(table, "Pipelined, 100 B: CPU")[2] for table in releases.tables(results)]
+    assert ratios == ["1.00", "0.80", "1.20", "1.50"]
+
+
+def test_releases_alternate_and_peers_repeat_their_tools():
+    def order(*named):
+        return [(*turn.systems, turn.tool_rounds) for turn in schedule.turns(schedule.wanted_systems(list(named)), 2)]
+
+    assert order("skein-amqp", "old") == [("skein-amqp", 1), ("old-amqp", 1), ("old-amqp", 1), ("skein-amqp", 1)]
+    assert order("skein-amqp", "rabbitmq") == [("skein-amqp", 2), ("rabbitmq", 2)]
+    assert {system for *systems, _ in order() for system in systems} == set(schedule.DEFAULT_SYSTEMS)
+
+
+def test_counters_are_per_message_or_absent():
+    before = counters.Reading(1, {"sleeps": {1: 10, 2: 500}, "segments": {}, "writes": {1: 1}})
+    after = counters.Reading(3, {"sleeps": {1: 40, 3: 10}, "segments": {0: 9}, "entries": {1: 5}, "writes": {}})
+    assert after.per_message(before, 10) == {"sleeps": 2}
+    texts = {1: "skein_log_syncs_total 3\nskein_confirm_seconds_count 1\n", 2: "skein_log_syncs_total 4\n"}
+    assert counters.of_metrics(texts) == {"durable_writes_per_msg": {1: 3, 2: 4}}
+
+
+def test_the_kernels_counters_agree_with_getrusage():
+    def own():
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        return time.process_time() * 1e6, usage.ru_minflt + usage.ru_majflt
+
+    pid = os.getpid()
+    before, cpu, faults, after = own(), counters.cpu_us([pid])[pid], counters.page_faults([pid]), own()
+    assert before[0] <= cpu <= after[0]
+    assert before[1] <= faults <= after[1]
+
+
+def test_counters_and_idle_clusters_are_published_where_they_were_measured(results):
+    assert "entries" not in pages.sections(results)["cpu"]
+    added = {"slow": [report(100, entries_per_msg=1.1)], "idle": [{"cpu_ms_per_s": 9, "rss_mib": 150}]}
+    results["systems"]["skein"]["reports"] |= added
+    assert "| 100 messages a second | 1.10 / not counted |\n" in pages.sections(results)["cpu"]
+    assert "| Skein, gRPC | 9.00 ms/s | 150 MiB |" in pages.sections(results)["cluster"]
+
+
+def test_the_readme_has_ranges_and_the_brokers_cpu(results):
+    results["systems"]["skein-kafka"] = {"reports": {"cold": [report(rate, cpu=2) for rate in (999, 1_500, 2_000)]}}
+    results["systems"]["kafka"]["reports"]["cold"] = [report(1_000, cpu=1)] * 3
+    table = pages.readme_table(results)
+    assert cells(table, "Kafka's consumer") == ["1,500/s", "1,000/s", "1.5× (0.99–2.0)", "2.00 µs", "1.00 µs"]
+    assert "Medians of 3 rounds" in table
 
 
 def test_tools_are_compared_on_the_same_protocol(results):
@@ -101,8 +164,8 @@ def test_tools_are_compared_on_the_same_protocol(results):
     results["systems"]["skein-kafka"] = {"version": "1.0", "reports": ours}
     results["systems"]["kafka"]["reports"] |= {"cold": [{"received_per_s": 100}], "cold-one": [dict.fromkeys(reads, 2)]}
     table = pages.comparisons(results)
-    assert cells(table, "Cold read, 1 ") == ["Kafka, no fsync", "300/s", "100/s", "3.0×"]
-    assert cells(table, "Cold read, one of 64 partitions: bytes read")[1:] == ["4.00", "2.00", "**0.50×**"]
+    assert cells(table, "Cold read, 1 ")[:4] == ["Kafka, no fsync", "300/s", "100/s", "3.0×"]
+    assert cells(table, "Cold read, one of 64 partitions: bytes read")[1:4] == ["4.00", "2.00", "**0.50×**"]
 
 
 def test_the_page_leaves_the_earlier_release_out(results):

@@ -3,7 +3,7 @@
 import math
 
 from loads import Metric
-from results import KEYS, Figure, Report
+from results import KEYS, Figure, Report, Row
 
 MEANINGS: dict[Metric, str] = {
     "rate": "messages a second",
@@ -14,8 +14,23 @@ MEANINGS: dict[Metric, str] = {
     "gap": "gap in confirms",
     "rchar": "bytes read per byte fetched",
     "disk": "bytes from disk per byte fetched",
+    "idle-cpu": "CPU of the nodes",
+    "entries": "entries per message",
+    "per-entry": "messages per entry",
+    "writes": "durable writes per message",
+    "segments": "TCP segments per message",
+    "sleeps": "sleeps per message",
+    "faults": "page faults per MiB",
 }
-UNITS: dict[Metric, str] = {"rate": "/s", "cpu": " µs", "p50": " ms", "p99": " ms", "memory": " MiB", "gap": " ms"}
+UNITS: dict[Metric, str] = {
+    "rate": "/s",
+    "cpu": " µs",
+    "p50": " ms",
+    "p99": " ms",
+    "memory": " MiB",
+    "gap": " ms",
+    "idle-cpu": " ms/s",
+}
 
 
 def number(value: float, digits: int = 3) -> str:
@@ -35,6 +50,16 @@ def amount(figure: Figure, metric: Metric, has_unit: bool = True) -> str:
 def times(ratio: float) -> str:
     # Rounding must not turn a loss into a draw.
     return number(min(ratio, 0.99) if ratio < 1 else ratio, 2) + "×"
+
+
+def title(row: Row) -> str:
+    return row.title if row.metric in ("rate", "memory") else f"{row.title}: {MEANINGS[row.metric]}"
+
+
+def table(heading: list[str], rows: list[list[str]], text_columns: int = 1) -> str:
+    rule = "|" + "---|" * text_columns + "--:|" * (len(heading) - text_columns)
+    first, *rest = (f"| {' | '.join(row)} |" for row in [heading, *rows])
+    return "\n".join([first, rule, *rest])
 
 
 def summary(report: Report) -> str:
