@@ -98,7 +98,7 @@ func (c *Consumer) Receive(ctx context.Context) (*Delivery, error) {
 func (c *Consumer) Ack(ctx context.Context, deliveries ...*Delivery) (err error) {
 	var outcomes []*Pending
 	for _, delivery := range deliveries {
-		outcomes = append(outcomes, delivery.lease.settle(nil))
+		outcomes = append(outcomes, delivery.lease.ackAwaited())
 	}
 	for _, outcome := range outcomes {
 		err = cmp.Or(err, outcome.Wait(ctx))

@@ -35,15 +35,19 @@ type settlement struct {
 	lease     *lease
 	nack      *pb.StreamNack // Nil for an ack.
 	committed bool           // A transaction has acked the message, and this only frees its credit.
+	awaited   bool
 	wasSent   bool
 	outcome   *Pending
 }
 
 func (s *settlement) isReturn() bool { return s.nack != nil && !s.nack.Reject }
 
+func (s *settlement) isUrgent() bool { return s.awaited || s.wasSent || s.nack != nil }
+
 type settleRequest struct {
 	settlements []*settlement
 	renewed     []*lease
+	deferrable  bool // The node may wait, to share a write with the next message.
 }
 
 // ledger is bounded by the stream's credit.
@@ -86,13 +90,18 @@ func (l *ledger) settle(s *settlement) {
 }
 
 // nextRequest returns nil if there is nothing to send now.
-func (l *ledger) nextRequest() *pb.StreamSettle {
-	if len(l.unanswered) >= unansweredMax || len(l.unsent) == 0 && !l.renewalDue {
+func (l *ledger) nextRequest(closing bool) *pb.StreamSettle {
+	// Any request that is not deferrable, even an empty one, ends the wait of those before it.
+	mustHurry := closing && len(l.unanswered) > 0 && l.unanswered[len(l.unanswered)-1].deferrable
+	if len(l.unanswered) >= unansweredMax || len(l.unsent) == 0 && !l.renewalDue && !mustHurry {
 		return nil
 	}
 	l.settleID++
 	count, wire := min(len(l.unsent), settlementsMax), &pb.StreamSettle{SettleId: l.settleID}
-	request := settleRequest{settlements: l.unsent[:count]}
+	// Further acks, and with them credit and keys, wait for an answer once the last place is taken.
+	wire.Deferrable = !closing && len(l.unanswered)+1 < unansweredMax &&
+		!slices.ContainsFunc(l.unsent[:count], (*settlement).isUrgent)
+	request := settleRequest{settlements: l.unsent[:count], deferrable: wire.Deferrable}
 	var acks []uint64
 	for _, s := range request.settlements {
 		if s.wasSent = true; s.nack != nil {

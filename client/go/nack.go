@@ -33,7 +33,15 @@ func RetryAfter(delay time.Duration, text string) error { return &RetryError{del
 
 func (e *RetryError) Error() string { return e.Text }
 
-// settle acks the message if result is nil, and otherwise nacks it.
+// ackAwaited acks the message for a caller that waits for the outcome.
+func (l *lease) ackAwaited() *Pending {
+	if l == nil {
+		return newPending().finish(errNotReceived)
+	}
+	return l.subscription.settle(&settlement{lease: l, awaited: true})
+}
+
+// settle acks the message if result is nil, and otherwise nacks it. The node may defer the ack.
 func (l *lease) settle(result error) *Pending {
 	if l == nil {
 		return newPending().finish(errNotReceived)

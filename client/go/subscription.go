@@ -167,7 +167,7 @@ func (s *subscription) nextRequest() *pb.ConsumeRequest {
 		s.phase = leaving
 		return &pb.ConsumeRequest{Request: &pb.ConsumeRequest_Leave{Leave: s.ledger.leave()}}
 	}
-	if settle := s.ledger.nextRequest(); settle != nil {
+	if settle := s.ledger.nextRequest(s.consumer.phase == leaving); settle != nil {
 		return &pb.ConsumeRequest{Request: &pb.ConsumeRequest_Settle{Settle: settle}}
 	}
 	return nil

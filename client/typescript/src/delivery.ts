@@ -43,9 +43,12 @@ export class Delivery implements Received {
     return this.#lease;
   }
 
-  /** The message is handled; this group does not get it again. */
-  async ack(): Promise<void> {
-    await this.#lease.inbox.settle(this.#lease);
+  /**
+   * The message is handled; this group does not get it again. Set `deferrable` if nothing awaits the result: the ack
+   * then waits up to 25 ms on the node to share a write with the next message, which costs the cluster less.
+   */
+  async ack(options?: { deferrable?: boolean }): Promise<void> {
+    await this.#lease.inbox.settle(this.#lease, undefined, options?.deferrable === true);
   }
 
   /** It comes again after `delayMs` or the queue's backoff. After its last attempt, `error` is in the dead letter. */

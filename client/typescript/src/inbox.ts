@@ -28,7 +28,7 @@ export interface Lease {
   readonly publishedAtMs: bigint;
   attempt: number;
   /** Without `nack`, it is an ack. */
-  settlement?: { nack?: Nack; answer: Deferred; wasSent: boolean };
+  settlement?: { nack?: Nack; answer: Deferred; wasSent: boolean; deferrable: boolean };
 }
 
 /** The stream's credit bounds its size. */
@@ -36,7 +36,7 @@ export class Inbox {
   /** Notified when there may be something to send. */
   readonly changed = new Condition();
   readonly #held = new Map<bigint, Lease>();
-  readonly #unanswered = new Map<bigint, { leases: Lease[]; isRenewal: boolean }>();
+  readonly #unanswered = new Map<bigint, { leases: Lease[]; isRenewal: boolean; deferrable?: boolean }>();
   readonly #unsent: Lease[] = [];
   #settleId = 0n;
   #source?: Lease["source"];
@@ -60,10 +60,10 @@ export class Inbox {
     return this.#unsent.length === 0 && [...this.#unanswered.values()].every(({ isRenewal }) => isRenewal);
   }
 
-  settle(lease: Lease, nack?: Nack): Promise<void> {
+  settle(lease: Lease, nack?: Nack, deferrable = false): Promise<void> {
     if (this.#refusal) throw this.#refusal;
     if (lease.settlement || this.#held.get(lease.offset) !== lease) throw leaseLost();
-    lease.settlement = { nack, answer: new Deferred(), wasSent: false };
+    lease.settlement = { nack, answer: new Deferred(), wasSent: false, deferrable };
     this.#unsent.push(lease);
     this.changed.notify();
     return lease.settlement.answer.promise;
@@ -74,12 +74,18 @@ export class Inbox {
   }
 
   nextSettle() {
-    if (this.#unsent.length === 0 || this.#unanswered.size >= IN_FLIGHT_MAX) return undefined;
+    const isClosing = this.#refusal !== undefined;
+    // Any request that is not deferrable, even an empty one, ends the wait of those before it.
+    const mustHurry = isClosing && this.#unanswered.get(this.#settleId)?.deferrable;
+    if ((this.#unsent.length === 0 && !mustHurry) || this.#unanswered.size >= IN_FLIGHT_MAX) return undefined;
     const leases = this.#unsent.splice(0, SETTLEMENTS_MAX);
+    // Further acks, and with them credit and keys, wait for an answer once the last place is taken.
+    const deferrable = !isClosing && this.#unanswered.size + 1 < IN_FLIGHT_MAX
+      && leases.every(({ settlement }) => settlement!.deferrable && !settlement!.wasSent);
     for (const { settlement } of leases) settlement!.wasSent = true;
-    this.#unanswered.set(++this.#settleId, { leases, isRenewal: false });
+    this.#unanswered.set(++this.#settleId, { leases, isRenewal: false, deferrable });
     const nacks = leases.filter(nackOf).map((lease) => ({ offsets: rangesOf([lease])[0], ...nackOf(lease) }));
-    return { settleId: this.#settleId, acks: rangesOf(leases.filter((lease) => !nackOf(lease))), nacks };
+    return { settleId: this.#settleId, acks: rangesOf(leases.filter((lease) => !nackOf(lease))), nacks, deferrable };
   }
 
   nextRenewal() {

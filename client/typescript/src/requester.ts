@@ -76,7 +76,7 @@ export class Requester {
     this.#opened.resolve();
     for await (const delivery of replies) {
       // If the ack fails, the reply comes again and finds nobody waiting.
-      delivery.ack().catch(() => {});
+      delivery.ack({ deferrable: true }).catch(() => {});
       this.#waiting.get(delivery.message.correlationId)?.resolve(delivery.message);
     }
     await router.call((node, options) => node.queues.deleteQueue({ name }, options), undefined, DELETE_TIMEOUT_MS);

@@ -84,7 +84,7 @@ export class Worker {
     this.#running++;
     try {
       await this.task(delivery, own.signal);
-      if (!own.signal.aborted && !delivery.lease.settlement) settled = delivery.ack();
+      if (!own.signal.aborted && !delivery.lease.settlement) settled = delivery.ack({ deferrable: true });
     } catch (error) {
       if (own.signal.aborted) return;
       if (error instanceof Reject) {

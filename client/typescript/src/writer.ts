@@ -40,7 +40,7 @@ export class Writer {
     const acks = [...bySource].map(([source, deliveries]) => ({ ...source, ranges: rangesOf(deliveries) }));
     if (batches.length + acks.length > 0) await this.commitBatches(batches, acks, signal);
     // A commit leaves leases alone. These acks free the credit, and it does no harm if they fail.
-    for (const delivery of acked) delivery.ack().catch(() => {});
+    for (const delivery of acked) delivery.ack({ deferrable: true }).catch(() => {});
   }
 
   async commitBatches(batches: Batch[], acks: Acks[], signal?: AbortSignal): Promise<void> {

@@ -633,7 +633,7 @@ impl DeliveryHandle {
     }
 
     /// Like [`DeliveryHandle::settle_later`], with the errors of returned messages, and with messages that return at
-    /// once without spending an attempt. Deferrable acks wait for the shard's next entry, or until something needs them.
+    /// once without spending an attempt. Deferrable acks wait for the shard's next entry, or until they are needed.
     #[doc(hidden)]
     pub async fn settle_with(
         &self,

@@ -1141,6 +1141,7 @@ type StreamSettle struct {
 	Nacks         []*StreamNack          `protobuf:"bytes,3,rep,name=nacks,proto3" json:"nacks,omitempty"`
 	Extends       []*StreamExtend        `protobuf:"bytes,4,rep,name=extends,proto3" json:"extends,omitempty"`
 	Unseen        []*OffsetRange         `protobuf:"bytes,5,rep,name=unseen,proto3" json:"unseen,omitempty"`
+	Deferrable    bool                   `protobuf:"varint,6,opt,name=deferrable,proto3" json:"deferrable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1207,6 +1208,13 @@ func (x *StreamSettle) GetUnseen() []*OffsetRange {
 		return x.Unseen
 	}
 	return nil
+}
+
+func (x *StreamSettle) GetDeferrable() bool {
+	if x != nil {
+		return x.Deferrable
+	}
+	return false
 }
 
 type Leave struct {
@@ -2679,13 +2687,16 @@ const file_skein_goclient_schema_proto_rawDesc = "" +
 	"\x06credit\x18\x03 \x01(\v2\x16.skein.goclient.CreditR\x06credit\x12.\n" +
 	"\x06resume\x18\x04 \x01(\v2\x16.skein.goclient.ResumeR\x06resume\x12\x12\n" +
 	"\x04name\x18\x06 \x01(\tR\x04name\x12\x14\n" +
-	"\x05polls\x18\b \x01(\bR\x05polls\"\xfb\x01\n" +
+	"\x05polls\x18\b \x01(\bR\x05polls\"\x9b\x02\n" +
 	"\fStreamSettle\x12\x1b\n" +
 	"\tsettle_id\x18\x01 \x01(\x04R\bsettleId\x12/\n" +
 	"\x04acks\x18\x02 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x04acks\x120\n" +
 	"\x05nacks\x18\x03 \x03(\v2\x1a.skein.goclient.StreamNackR\x05nacks\x126\n" +
 	"\aextends\x18\x04 \x03(\v2\x1c.skein.goclient.StreamExtendR\aextends\x123\n" +
-	"\x06unseen\x18\x05 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x06unseen\"8\n" +
+	"\x06unseen\x18\x05 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x06unseen\x12\x1e\n" +
+	"\n" +
+	"deferrable\x18\x06 \x01(\bR\n" +
+	"deferrable\"8\n" +
 	"\x05Leave\x12/\n" +
 	"\x04seen\x18\x01 \x03(\v2\x1b.skein.goclient.OffsetRangeR\x04seen\"\b\n" +
 	"\x06Cancel\"\xb5\x02\n" +

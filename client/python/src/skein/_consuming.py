@@ -65,6 +65,7 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
                 sentence = "the %s of offset %d in %r has no effect, because the consumer is closed"
                 log.warning(sentence, settlement.action, settlement.received.offset, self.name)
             return settlement.outcome._set(error=LeaseLost(NOT_HELD))
+        settlement.outcome._on_wait = self._hurry
         self.inbox.settle(settlement)
         self.sendable.notify()
 
@@ -80,6 +81,7 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
     async def close(self) -> None:
         """Sends the settlements that wait, and returns all other messages."""
         self.is_closed = True
+        self.inbox.may_defer = False
         self._extender.cancel()
         self.sendable.notify()
         try:
@@ -93,6 +95,7 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
 
     def first_request(self) -> broker_pb2.ConsumeRequest:
         self._has_left = self._is_subscribed = self._is_draining = False
+        self.inbox.may_defer = not self.is_closed
         self._control_requests.clear()
         if self._stop_request:
             # The subscription itself keeps its credit, which bounds how many leases the node resumes.
@@ -122,13 +125,15 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
 
         The credit is withdrawn, and the answer to an empty settlement then shows whether a delivery was under way.
         """
+        # With steady traffic, one deferred ack would always be unanswered.
+        self.inbox.may_defer = False
         if self._is_subscribed and not self._is_draining and not self.is_closed and self.inbox.holds_nothing():
             self._is_draining = True
             no_credit = broker_pb2.Credit(messages=0, bytes=self._subscribe.credit.bytes)
             barrier = broker_pb2.StreamSettle(settle_id=_BARRIER_ID)
             self._control_requests.append(broker_pb2.ConsumeRequest(credit=no_credit))
             self._control_requests.append(broker_pb2.ConsumeRequest(settle=barrier))
-            self.sendable.notify()
+        self.sendable.notify()
         return False
 
     def on_response(self, response: broker_pb2.ConsumeResponse) -> Cause | None:
@@ -150,6 +155,10 @@ class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse
                 self._stop_request or broker_pb2.ConsumeRequest(credit=self._subscribe.credit)
             )
         return None
+
+    def _hurry(self) -> None:
+        self.inbox.is_awaited = True
+        self.sendable.notify()
 
     async def _run(self) -> None:
         cause = await self._find_shard()

@@ -61,6 +61,11 @@ class Inbox:
         self._unsent: deque[Settlement] = deque()
         self._unanswered: dict[int, list[Settlement]] = {}
         self._settle_id = 0
+        # Whether the node may defer acks that nobody awaits, to share a write with the next message.
+        self.may_defer = True
+        # Whether a caller has begun to wait since the last settlement was sent.
+        self.is_awaited = False
+        self._is_last_deferrable = False
         self._epoch = 0
         self._last_extension: Pending[None] | None = None
         # The consumer's place in its group; None before the first stream.
@@ -116,7 +121,10 @@ class Inbox:
                 self._unsent.append(Settlement("extend", received, 0, self._last_extension))
 
     def next_to_send(self) -> broker_pb2.StreamSettle | None:
-        if not self._unsent or len(self._unanswered) >= _IN_FLIGHT_MAX:
+        is_urgent = self.is_awaited or not self.may_defer
+        # Any settlement that is not deferrable, even an empty one, ends the wait of those before it.
+        must_hurry = is_urgent and self._is_last_deferrable and self._settle_id in self._unanswered
+        if not (self._unsent or must_hurry) or len(self._unanswered) >= _IN_FLIGHT_MAX:
             return None
         parts: list[Settlement] = []
         error_count = 0
@@ -128,7 +136,14 @@ class Inbox:
         alike: dict[tuple[Action, int | None, str], list[int]] = {}
         for part in parts:
             alike.setdefault((part.action, part.ms, part.error), []).append(part.received.offset)
-        request = broker_pb2.StreamSettle(settle_id=self._settle_id)
+        self._is_last_deferrable = (
+            not is_urgent
+            # Further acks, and with them credit and keys, wait for an answer once the last place is taken.
+            and len(self._unanswered) < _IN_FLIGHT_MAX
+            and all(part.action in ("ack", "extend") and not part.was_sent for part in parts)
+        )
+        self.is_awaited = self.is_awaited and bool(self._unsent)
+        request = broker_pb2.StreamSettle(settle_id=self._settle_id, deferrable=self._is_last_deferrable)
         for (action, ms, error), offsets in alike.items():
             for offset_range in ranges_of(offsets):
                 if action == "ack":

@@ -43,13 +43,14 @@ class Signal:
 class Pending(Generic[T]):
     """The outcome of a publish or a settlement. The operation goes on whether this is awaited, cancelled or dropped."""
 
-    __slots__ = ("_error", "_is_done", "_signal", "_value")
+    __slots__ = ("_error", "_is_done", "_on_wait", "_signal", "_value")
 
     def __init__(self) -> None:
         self._value: T | None = None
         self._error: SkeinError | None = None
         self._is_done = False
         self._signal: Signal | None = None
+        self._on_wait: Callable[[], None] | None = None
 
     def done(self) -> bool:
         """Whether the outcome is known."""
@@ -64,6 +65,8 @@ class Pending(Generic[T]):
 
     async def _known(self) -> None:
         if not self._is_done:
+            if self._on_wait:
+                self._on_wait()
             self._signal = self._signal or Signal()
             await self._signal.wait()
 
@@ -75,7 +78,7 @@ class Pending(Generic[T]):
 
     def _set(self, value: T | None = None, error: SkeinError | None = None) -> None:
         self._value, self._error = value, error
-        self._is_done = True
+        self._is_done, self._on_wait = True, None
         if self._signal:
             self._signal.notify()
 
