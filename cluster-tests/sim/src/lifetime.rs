@@ -50,6 +50,10 @@ pub(crate) fn run(world: &World, faults: &[Fault]) -> Result<()> {
         cluster.step()?;
         trace::enter(CLIENTS);
         if process.step(clients.as_mut()).transpose()?.is_some() {
+            if world.tuning.measure.is_some() {
+                // It records no history.
+                return Ok(());
+            }
             judge(world, faults, &recorder)?;
             archive::judge(world, faults)?;
             return workloads::restore_all(world);

@@ -4,6 +4,7 @@ mod aging;
 mod amqp;
 mod backup;
 mod compaction;
+mod costs;
 mod disaster;
 mod groups;
 mod history;
@@ -37,6 +38,9 @@ use crate::{
 };
 
 pub(crate) async fn run(cx: &Clients) -> Result<()> {
+    if let Some(load) = cx.world.tuning.measure {
+        return Box::pin(costs::run(cx, load)).await;
+    }
     let working = Box::pin(async {
         match cx.faults.iter().find(|fault| fault.kind == Kind::Disaster) {
             Some(fault) => {

@@ -29,6 +29,7 @@ use crate::{
 };
 
 pub(crate) const GRPC_PORT: u16 = 7101;
+pub(crate) const HTTP_PORT: u16 = 7201;
 pub(crate) const AMQP_PORT: u16 = 5672;
 pub(crate) const KAFKA_PORT: u16 = 9092;
 
@@ -53,7 +54,7 @@ const BACKLOG_BYTES_PER_S: u64 = 16 << 10;
 /// How many segments of messages are kept if a disk is small, so that it fills.
 const BACKLOG_SEGMENTS: u64 = 6;
 
-/// The seeds up to this one are regression tests, and draw neither an archive nor AMQP 1.0.
+/// The seeds up to this one are regression tests, and draw no archive, AMQP 1.0 or entry interval.
 const FIXED_SEEDS: u64 = 40;
 
 #[derive(Debug, Clone)]
@@ -118,6 +119,21 @@ pub(crate) enum Work {
     Archive,
     // It takes the place of `Amqp`, and draws the version of the protocol for each connection.
     Amqp1,
+}
+
+/// A load whose cost is measured, with nothing else running.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub(crate) enum Load {
+    /// 100 messages a second in one queue, for each kind of consumer.
+    Slow,
+    /// 1,000 messages a second over 100 queues, with AMQP consumers.
+    Spread,
+    /// 100 queues with one message in flight each.
+    Busy,
+    /// Backlogs in which each message waits for the ack of the one before.
+    Backlog,
+    /// Calls that follow a single deferred ack.
+    Lone,
 }
 
 /// Choices that replace those of the seed.
@@ -187,7 +203,7 @@ pub(crate) struct Overrides {
     tuning: Tuning,
 }
 
-/// Settings that no seed draws.
+/// Settings that few seeds draw, or none.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Tuning {
     /// Set `log.snapshot_bytes_per_s`.
@@ -196,6 +212,12 @@ pub(crate) struct Tuning {
     /// Set `raft.failure_timeout_ms`.
     #[arg(long)]
     failure_timeout_ms: Option<u64>,
+    /// Set `raft.entry_interval_ms`.
+    #[arg(long)]
+    entry_interval_ms: Option<u64>,
+    /// Run only this load, and write its cost to the timeline.
+    #[arg(long, requires = "script")]
+    pub(crate) measure: Option<Load>,
     /// Keep about this many segments' worth of the messages that fill the log.
     #[arg(long, default_value_t = 0)]
     pub(crate) keep_segments: u64,
@@ -238,6 +260,15 @@ pub(crate) fn draw(seed: u64, overrides: &Overrides) -> (World, Vec<Fault>) {
     }
     if world.work.contains(&Work::Amqp1) {
         world.work.retain(|work| *work != Work::Amqp);
+    }
+    // The entry interval has its own generator too.
+    let intervals = &mut SmallRng::seed_from_u64(seed.rotate_left(40));
+    if is_open && seed > FIXED_SEEDS && intervals.random_ratio(1, 8) {
+        world.tuning.entry_interval_ms.get_or_insert(pick(intervals, &[3, 10, 25]));
+    }
+    if world.tuning.measure.is_some() {
+        // Every round then takes the same time.
+        world.sync_time = Duration::from_millis(1);
     }
     if world.archive.is_some() && overrides.script.is_none() {
         let mut schedule = Schedule::new(random, world.nodes);
@@ -467,7 +498,11 @@ impl World {
 
     /// Returns the approximate time from a publish until its ack is confirmed.
     pub(crate) fn flight_time(&self) -> Duration {
-        8 * self.latency + 2 * self.sync_time
+        8 * self.latency + 2 * (self.sync_time + self.entry_interval())
+    }
+
+    fn entry_interval(&self) -> Duration {
+        Duration::from_millis(self.tuning.entry_interval_ms.unwrap_or_default())
     }
 
     /// Returns the settings for a cluster to restore into, which needs the newest feature level and large entries.
@@ -509,8 +544,9 @@ impl World {
     }
 
     pub(crate) fn config(&self, node: Host) -> Result<NodeConfig> {
-        let ports =
-            |node| format!("grpc = '{}', http = '{}'", address(node, self.grpc_port()), address(node, 7201));
+        let ports = |node| {
+            format!("grpc = '{}', http = '{}'", address(node, self.grpc_port()), address(node, HTTP_PORT))
+        };
         let members: Vec<_> =
             (1..=self.nodes).map(|id| format!("{{ node_id = {id}, {} }}", ports(id))).collect();
         let [amqp, kafka] = [AMQP_PORT, KAFKA_PORT].map(|port| address(node, port));
@@ -532,6 +568,7 @@ impl World {
         let mut config = NodeConfig::parse(Path::new("node.toml"), &text, None)?;
         config.base.auto_raise_feature_level = self.first_level > FeatureLevel::FIRST;
         config.automatic_level_max = self.first_level;
+        config.entry_interval = self.entry_interval();
         if let Some(archive) = &mut config.archive {
             archive.standby = self.is_standby().then(|| self.site_name());
         }

@@ -114,6 +114,21 @@ pub(super) async fn run(cx: &Clients) -> Result<()> {
     history.check_channels(cx)
 }
 
+/// Acks so many messages of a queue as they come, and closes its channel.
+pub(super) async fn ack_each(cx: &Clients, queue: &str, prefetch_count: u16, count: usize) -> Result<()> {
+    let mut connection = Connection::open(&cx.network, 1).await?;
+    connection.call(&AMQPClass::Basic(Basic::Qos(basic::Qos { prefetch_count, global: false }))).await?;
+    let consume = basic::Consume { queue: queue.into(), ..Default::default() };
+    connection.call(&AMQPClass::Basic(Basic::Consume(consume))).await?;
+    for _ in 0..count {
+        let Payload::Deliver(deliver) = connection.next().await? else { bail!("expected a delivery") };
+        connection.body().await?;
+        let ack = basic::Ack { delivery_tag: deliver.delivery_tag, multiple: false };
+        connection.send(&AMQPClass::Basic(Basic::Ack(ack)));
+    }
+    connection.close().await
+}
+
 /// Draws the time until a client's next call. Calls are few, so they are timed to be in flight when a fault begins.
 pub(super) fn draw_pause(cx: &Clients) -> Duration {
     if !cx.is_running() {

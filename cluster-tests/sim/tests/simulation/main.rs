@@ -4,6 +4,7 @@
 mod archive;
 mod bad_days;
 mod catch_up;
+mod costs;
 mod exactly_once;
 mod growth;
 mod idle;
