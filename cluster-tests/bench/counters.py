@@ -60,6 +60,16 @@ def cpu_us(process_ids: Sequence[int]) -> dict[int, float]:
     return {pid: time.clock_gettime(~pid << 3 | 2) * 1e6 for pid in process_ids}
 
 
+def compiler_us(jvm_id: int) -> float:
+    """Returns the CPU time of a JVM's compiler threads."""
+    nanos = 0
+    for thread in Path(f"/proc/{jvm_id}/task").iterdir():
+        with suppress(OSError):
+            if "CompilerThre" in (thread / "comm").read_text():
+                nanos += int((thread / "schedstat").read_text().split()[0])
+    return nanos / 1e3
+
+
 def segments() -> dict[int, float]:
     """Counts the TCP segments of the network namespace, which has only the brokers and their clients."""
     with suppress(OSError, ValueError):

@@ -32,8 +32,8 @@ RECORDS_PER_MIB = 2**20 // RECORD_BYTES
 FILLER_PARTITIONS = 64
 # For how long a consumer may be stopped while others start.
 PAUSE_MS_MAX = 120_000
-# Reads of the same data that precede a cold read, in the same JVM.
-WARM_UP_READS = 3
+# The data of a cold read is first read in the same JVM, until its compiler has at most this share of all CPU time.
+COMPILER_SHARE_MAX, WARM_UP_READS_MAX = 0.1, 8
 # Filling or reading times out below this rate.
 MIB_PER_S_MIN = 5
 
@@ -79,9 +79,11 @@ class ToolRun:
     def read_cold(self, rounds: int) -> Iterator[Report]:
         """All rounds share the data and the JVM, whose compiler takes much of the CPU during its first reads."""
         (topic,) = self.cold_topics(1, self.options.cold_mib)
-        tool = self.start(self.java.command("proof.Reads", JVM), "")
-        for _ in range(WARM_UP_READS):
-            self.read_topic(tool, topic)
+        # The CPU time of a compiler thread that has ended cannot be read.
+        tool = self.start(self.java.command("proof.Reads", (*JVM, "-XX:-UseDynamicNumberOfCompilerThreads")), "")
+        for _ in range(WARM_UP_READS_MAX):
+            if self.read_topic(tool, topic)["compiler_share"] <= COMPILER_SHARE_MAX:
+                break
         for _ in range(rounds):
             self.driver.cluster.evict_data()
             yield self.read_topic(tool, topic)
@@ -89,6 +91,8 @@ class ToolRun:
     def read_topic(self, tool: Generator, topic: str) -> Report:
         brokers, mib = self.driver.cluster.process_ids(), self.options.cold_mib
         before, faults = self.bytes_read(), counters.page_faults(brokers)
+        jvm = tool.process.pid
+        compiler_us, all_us = counters.compiler_us(jvm), sum(counters.cpu_us([*brokers, jvm]).values())
         tool.send(self.consumer_arguments(topic, mib))
         # The first line comes with the first records, so the group's join does not count.
         counts = filter(None, map(progress.of_consumer, tool.lines(self.data_limit_s)))
@@ -99,6 +103,8 @@ class ToolRun:
         rate = (last - first) / (ended.at - begun.at)
         reads = self.reads_per_byte(before, mib * RECORDS_PER_MIB)
         reads[KEYS["faults"]] = (counters.page_faults(brokers) - faults) / mib
+        all_us = sum(counters.cpu_us([*brokers, jvm]).values()) - all_us
+        reads["compiler_share"] = (counters.compiler_us(jvm) - compiler_us) / all_us
         return {"received_per_s": rate} | ended.per_message(begun, rate) | reads
 
     def read_one_partition(self) -> Report:
