@@ -13,7 +13,9 @@ import (
 
 const (
 	// With this many requests unanswered, acks gather: each request costs the cluster a replicated command.
-	unansweredMax = 4
+	unansweredMax = deferredMax + 4
+	// Deferred settlements must leave places for others, or further acks, with their credit and keys, would wait.
+	deferredMax = 3
 	// The settlements of one request: about 1 MiB, if each has the longest error text.
 	settlementsMax = 1024
 )
@@ -98,8 +100,7 @@ func (l *ledger) nextRequest(closing bool) *pb.StreamSettle {
 	}
 	l.settleID++
 	count, wire := min(len(l.unsent), settlementsMax), &pb.StreamSettle{SettleId: l.settleID}
-	// Further acks, and with them credit and keys, wait for an answer once the last place is taken.
-	wire.Deferrable = !closing && len(l.unanswered)+1 < unansweredMax &&
+		wire.Deferrable = !closing && len(l.unanswered) < deferredMax &&
 		!slices.ContainsFunc(l.unsent[:count], (*settlement).isUrgent)
 	request := settleRequest{settlements: l.unsent[:count], deferrable: wire.Deferrable}
 	var acks []uint64

@@ -4,7 +4,7 @@ package skein
 
 import "testing"
 
-func TestAnAckIsDeferrableUnlessItIsAwaitedOrTakesTheLastPlace(t *testing.T) {
+func TestAnAckIsDeferrableUnlessItIsAwaitedOrThreeAreUnanswered(t *testing.T) {
 	var l ledger
 	for i, want := range []bool{true, false, true, false} {
 		l.unsent = append(l.unsent, &settlement{lease: &lease{}, awaited: i == 1})

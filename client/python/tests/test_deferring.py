@@ -5,7 +5,7 @@ from skein._inbox import Inbox, Settlement
 from skein.broker.v1 import broker_pb2
 
 
-def test_acks_are_deferrable_until_a_caller_waits_or_the_last_place_is_taken():
+def test_acks_are_deferrable_until_a_caller_waits_or_three_are_unanswered():
     inbox = Inbox()
     inbox.receive(broker_pb2.ConsumeResponse(deliveries=[{"batch": {"messages": [{}] * 3}}]))
 

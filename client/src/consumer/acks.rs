@@ -33,7 +33,10 @@ pub(super) use self::resume::Resumed;
 
 /// While fewer settlements than this are in flight, acks are sent at once. Otherwise they accumulate until an answer
 /// arrives: each settlement costs the cluster a replicated command, so a few large ones are better.
-const SETTLES_IN_FLIGHT: usize = 4;
+const SETTLES_IN_FLIGHT: usize = DEFERRED_MAX + 4;
+
+/// Deferred settlements must leave places for others, or further acks, with their credit and keys, would wait.
+const DEFERRED_MAX: usize = 3;
 
 const _: () = assert!(SETTLES_IN_FLIGHT <= limits::SETTLES_IN_FLIGHT_MAX);
 
@@ -178,9 +181,8 @@ impl Settlements {
         }
         self.next_id += 1;
         settlement.request.settle_id = self.next_id;
-        // Further acks, and with them credit and keys, wait for an answer once the last place is taken.
-        let is_last = self.unanswered.len() + 1 == SETTLES_IN_FLIGHT;
-        settlement.request.deferrable = !self.is_awaited && !is_last && settlement.is_deferrable();
+        settlement.request.deferrable =
+            !self.is_awaited && self.unanswered.len() < DEFERRED_MAX && settlement.is_deferrable();
         let request = settlement.request.clone();
         self.unanswered.push_back(settlement);
         Some(request)
@@ -351,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_is_deferrable_unless_its_future_is_kept_or_it_takes_the_last_place() {
+    fn an_ack_is_deferrable_unless_its_future_is_kept_or_three_are_unanswered() {
         let mut settlements = Settlements::default();
         let deferrable = [0, 1, 2, 3].map(|offset| {
             let settled = settlements.add(Settle::Ack, Offset::new(offset), 1);

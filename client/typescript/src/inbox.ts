@@ -9,7 +9,9 @@ import { Condition, Deferred } from "./waiting.js";
 import { offsetsOf, rangesOf } from "./wire.js";
 
 /** With this many requests unanswered, acks gather: each costs a replicated command. Renewals get as many again. */
-const IN_FLIGHT_MAX = 4;
+const IN_FLIGHT_MAX = 7;
+/** Deferred settlements must leave places for others, or further acks, with their credit and keys, would wait. */
+const DEFERRED_MAX = 3;
 /** Keeps a request at about 1 MiB if each nack has the longest error text. */
 const SETTLEMENTS_MAX = 1_024;
 
@@ -79,8 +81,7 @@ export class Inbox {
     const mustHurry = isClosing && this.#unanswered.get(this.#settleId)?.deferrable;
     if ((this.#unsent.length === 0 && !mustHurry) || this.#unanswered.size >= IN_FLIGHT_MAX) return undefined;
     const leases = this.#unsent.splice(0, SETTLEMENTS_MAX);
-    // Further acks, and with them credit and keys, wait for an answer once the last place is taken.
-    const deferrable = !isClosing && this.#unanswered.size + 1 < IN_FLIGHT_MAX
+    const deferrable = !isClosing && this.#unanswered.size < DEFERRED_MAX
       && leases.every(({ settlement }) => settlement!.deferrable && !settlement!.wasSent);
     for (const { settlement } of leases) settlement!.wasSent = true;
     this.#unanswered.set(++this.#settleId, { leases, isRenewal: false, deferrable });

@@ -100,7 +100,7 @@ impl MembershipChanges {
             return Ok(());
         }
         if self.handle.last_log_index() <= index {
-            let _ = tokio::time::timeout(self.handle.lease, self.handle.wait_for_quorum()).await;
+            let _ = time::timeout(self.handle.lease, self.handle.wait_for_quorum()).await;
             return self.progress.write_empty_entry(self.handle.clock.wall_ms()).await;
         }
         let saved = self.handle.raft.metrics().borrow_watched().snapshot.map(|id| id.index());

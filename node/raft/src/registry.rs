@@ -409,9 +409,7 @@ impl RaftGroups {
     #[boxed]
     pub async fn shutdown(&self) {
         self.adding.shutdown().await;
-        for group in self.iter() {
-            group.shutdown().await;
-        }
+        futures::future::join_all(self.iter().map(|group| group.shutdown())).await;
     }
 }
 

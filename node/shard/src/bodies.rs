@@ -179,7 +179,18 @@ impl Bodies {
     /// Reads whole blocks as they are stored, in one pass over the log. Where that fails, [`BodyReader::read_stored`]
     /// has the block repaired, or tells the reason.
     #[doc(hidden)]
-    pub async fn read_blocks(&self, pool: BufferPool, slices: &[BlockSlice]) -> Vec<Option<BufferSlice>> {
+    pub async fn read_blocks(&self, slices: &[BlockSlice]) -> Vec<Option<Bytes>> {
+        let blocks = self.read_blocks_into(BufferPool::default(), slices).await;
+        blocks.into_iter().map(|block| block.map(|block| block.bytes)).collect()
+    }
+
+    /// Like [`read_blocks`](Self::read_blocks), with buffers from a pool.
+    #[doc(hidden)]
+    pub async fn read_blocks_into(
+        &self,
+        pool: BufferPool,
+        slices: &[BlockSlice],
+    ) -> Vec<Option<BufferSlice>> {
         if slices.is_empty() {
             return Vec::new();
         }

@@ -56,7 +56,7 @@ impl BufferPool {
     pub fn keep_alive(&self) {
         let mut state = self.0.lock();
         state.is_used = true;
-        if state.period.is_some() {
+        if state.period.is_some() || state.idle_bytes_max == 0 {
             return;
         }
         state.period = Some(0);

@@ -10,7 +10,9 @@ from ._outcome import Pending
 from .broker.v1 import broker_pb2, message_pb2
 
 # With this many settlements unanswered, acks gather: each settlement costs the cluster a replicated command.
-_IN_FLIGHT_MAX = 4
+_IN_FLIGHT_MAX = 7
+# Deferred settlements must leave places for others, or further acks, with their credit and keys, would wait.
+_DEFERRED_MAX = 3
 # The most ranges that a node takes in one settlement, and in a Resume.
 _SETTLE_PARTS_MAX = 16_384
 _RESUME_RANGES_MAX = 65_536
@@ -138,8 +140,7 @@ class Inbox:
             alike.setdefault((part.action, part.ms, part.error), []).append(part.received.offset)
         self._is_last_deferrable = (
             not is_urgent
-            # Further acks, and with them credit and keys, wait for an answer once the last place is taken.
-            and len(self._unanswered) < _IN_FLIGHT_MAX
+            and len(self._unanswered) <= _DEFERRED_MAX
             and all(part.action in ("ack", "extend") and not part.was_sent for part in parts)
         )
         self.is_awaited = self.is_awaited and bool(self._unsent)

@@ -351,7 +351,10 @@ impl Proposer {
         }
         let is_far = *round_trip >= PIPELINED_ROUND_TRIP_MIN;
         self.pipelined_at = is_far.then(|| now + *round_trip / ENTRIES_PER_ROUND_TRIP);
-        self.interval_ends_at = now + self.entry_interval.get().copied().unwrap_or_default();
+        // An entry of deferred acks does not end a pause: the next message still goes at once.
+        if self.urgency != Urgency::Deferred {
+            self.interval_ends_at = now + self.entry_interval.get().copied().unwrap_or_default();
+        }
     }
 
     async fn propose(&mut self) {

@@ -118,6 +118,7 @@ impl GroupAdmin {
     ) -> Result<ListUnackedResponse, Error> {
         let delivery = self.shards.delivery(queue.shard).await?;
         let key = self.key_of(queue, &request.group).await?;
+        self.view.flush_acks(queue).await;
         let unacked = delivery.unacked(key, Offset::ZERO, request.messages_max as usize).await;
         let (mut messages, mut reader) =
             (Vec::new(), self.shards.server(queue.shard)?.bodies().nonblocking_reader());

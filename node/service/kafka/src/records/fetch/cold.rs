@@ -94,7 +94,7 @@ impl ReadAhead {
                 let mut blocks = blocks.unwrap_or_default();
                 let mut missing: Vec<_> = cold.iter().map(|(_, slice)| *slice).collect();
                 missing.retain(|slice| !blocks.contains_key(&key_of(slice)));
-                blocks.extend(by_key(&missing, bodies.read_blocks(pool.clone(), &missing).await));
+                blocks.extend(by_key(&missing, bodies.read_blocks_into(pool.clone(), &missing).await));
                 let read: Vec<_> =
                     cold.iter().map(|(place, slice)| (*place, blocks.remove(&key_of(slice)))).collect();
                 drop((blocks, reservation));
@@ -142,7 +142,7 @@ impl ShardReadAhead {
             slices.retain(|slice| slice.index < cached_from);
             let mut reservation =
                 budget.reserve_spare(slices.iter().map(|slice| slice.length as usize).sum())?;
-            let blocks = bodies.read_blocks(pool, &slices).await;
+            let blocks = bodies.read_blocks_into(pool, &slices).await;
             let excess =
                 BufferSlice::pinned_bytes(blocks.iter().flatten()).saturating_sub(reservation.bytes());
             if !reservation.try_grow(excess) {
