@@ -100,7 +100,7 @@ func (l *ledger) nextRequest(closing bool) *pb.StreamSettle {
 	}
 	l.settleID++
 	count, wire := min(len(l.unsent), settlementsMax), &pb.StreamSettle{SettleId: l.settleID}
-		wire.Deferrable = !closing && len(l.unanswered) < deferredMax &&
+	wire.Deferrable = !closing && len(l.unanswered) < deferredMax &&
 		!slices.ContainsFunc(l.unsent[:count], (*settlement).isUrgent)
 	request := settleRequest{settlements: l.unsent[:count], deferrable: wire.Deferrable}
 	var acks []uint64

@@ -90,10 +90,12 @@ impl Scheduler {
 
     /// Runs for as long as it is polled.
     pub(super) async fn run(mut self) -> Result<Infallible, MaintenanceError> {
-        let mut ticks = ticks::interval(TICK);
+        let mut due = tokio::time::Instant::now();
         let (mut sync_count, mut marked_at) = (0, self.last_compaction.at);
         loop {
-            ticks.tick().await;
+            tokio::time::sleep_until(due).await;
+            // The log's growth is extrapolated from the time between two rounds, which must not be short.
+            due = ticks::steady_deadline(due, TICK);
             let syncs_now = self.log.stats().sync_count;
             if std::mem::replace(&mut sync_count, syncs_now) == syncs_now {
                 // Damage to a write that another one follows cannot be mistaken for a torn write.

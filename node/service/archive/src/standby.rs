@@ -106,13 +106,20 @@ impl Standby {
 
     /// Waits until the archive says how many shards the primary was formed with.
     pub async fn primary_shard_count(&self, check: ArchiveCheck<'_>) -> u32 {
-        loop {
-            match Box::pin(self.advance_head(check)).await.map(|head| head.newest.initial_shard_count) {
-                Ok(0) => self.note_problem(NO_WHOLE_STATE.to_owned()),
-                Ok(count) => return count,
-                Err(error) => self.note_problem(format!("{error:#}")),
+        let read = async {
+            loop {
+                match Box::pin(self.advance_head(check)).await.map(|head| head.newest.initial_shard_count) {
+                    Ok(0) => self.note_problem(NO_WHOLE_STATE.to_owned()),
+                    Ok(count) => return count,
+                    Err(error) => self.note_problem(format!("{error:#}")),
+                }
+                time::sleep(self.config.interval / 2).await;
             }
-            time::sleep(self.config.interval / 2).await;
+        };
+        tokio::select! {
+            biased;
+            count = read => count,
+            never = self.report_continually() => match never {},
         }
     }
 

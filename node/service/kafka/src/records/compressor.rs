@@ -22,7 +22,7 @@ impl Compressor {
         Self(Arc::new(Semaphore::new(COMPRESSIONS_MAX)))
     }
 
-    /// Compresses one partition's batches. The result keeps their buffer, so their former size stays charged.
+    /// Compresses one partition's batches. Their former size stays charged.
     pub(super) async fn compress(&self, mut batches: BytesMut, compression: Option<Compression>) -> BytesMut {
         let Some(compression) = compression else { return batches };
         let is_small = batches.len() <= INLINE_BYTES_MAX;

@@ -210,7 +210,7 @@ impl<'a> RecordWriter<'a> {
                 let mut copied = compressor.compress(copied, self.compression).await;
                 records::set_leader_epoch(&mut copied, epoch);
                 // A slow client would keep the spare capacity too, which is not charged.
-                let is_full = copied.len() == copied.capacity();
+                let is_full = copied.capacity() - copied.len() <= copied.len() / 8;
                 batches.push(if is_full { copied.freeze() } else { Bytes::copy_from_slice(&copied) });
             }
             let Some(next) = next else { return batches };
