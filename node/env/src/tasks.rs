@@ -1,5 +1,7 @@
 //! The only place that starts tasks.
 
+mod order;
+
 use std::{future::Future, thread};
 
 use futures::FutureExt as _;
@@ -7,6 +9,9 @@ pub use skein_node_macros::boxed;
 use tokio::{sync::oneshot, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+use self::order::in_order;
+#[doc(hidden)]
+pub use self::order::note_sleep;
 use crate::{blocking, telemetry::profile};
 
 /// Starts a task whose end, for whatever reason, concerns only its owner.
@@ -18,7 +23,7 @@ where
     F::Output: Send + 'static,
 {
     // Boxed, so that tokio's task machinery is compiled once for each type of output.
-    tokio::spawn(profile::task(future.boxed()))
+    tokio::spawn(in_order(profile::task(future.boxed())))
 }
 
 /// Starts a named thread of the operating system. A node's parts use [`blocking::Thread`].
@@ -62,13 +67,15 @@ impl TaskGroup {
     /// Starts a task that is dropped, wherever it waits, when the group shuts down.
     #[track_caller]
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(self.token.child_token().run_until_cancelled_owned(profile::task(future.boxed())));
+        self.tracker.spawn(
+            self.token.child_token().run_until_cancelled_owned(in_order(profile::task(future.boxed()))),
+        );
     }
 
     /// Starts a task that watches the [`token`](Self::token) and ends by itself.
     #[track_caller]
     pub fn spawn_graceful(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(profile::task(future.boxed()));
+        self.tracker.spawn(in_order(profile::task(future.boxed())));
     }
 
     /// Cancels the token, and waits until all tasks have ended.

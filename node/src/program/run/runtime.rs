@@ -8,14 +8,14 @@ use tokio::{
     sync::oneshot,
 };
 
-/// How many tasks a single thread runs before it ends a turn although more are ready: about a millisecond of small
+/// How many tasks a thread runs before it ends a turn although more are ready: about a millisecond of small
 /// work. With tokio's 61, a busy node made a third more fsyncs.
 const TURN_TASKS_MAX: u32 = 255;
 
 /// Runs tasks apart from the thread that starts the node, which may block.
 pub(super) enum NodeRuntime {
-    /// Runs tasks in the order in which they were woken, so that each finds more work. The scheduler for several
-    /// threads runs the last one first, which carries each message through all its tasks alone.
+    /// Runs tasks in the order in which they were woken, so that each finds more work. Several threads do that only
+    /// while they are busy.
     OneThread {
         handle: Handle,
         /// The thread ends when this is dropped.
@@ -29,6 +29,8 @@ impl NodeRuntime {
         if threads > 1 {
             return Builder::new_multi_thread()
                 .worker_threads(threads)
+                .event_interval(TURN_TASKS_MAX)
+                .on_thread_park(tasks::note_sleep)
                 .enable_all()
                 .build()
                 .map(Self::Threads);
