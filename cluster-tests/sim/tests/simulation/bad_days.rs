@@ -23,6 +23,18 @@ fn a_full_node_catches_up_once_its_shard_has_no_quorum_without_it() {
     assert!(installed.first().is_some_and(|ms| (16_000..20_000).contains(ms)), "{}", run.0);
 }
 
+/// A node that finds its disk low saves a checkpoint at once, which may be before the log's next check of its reserve.
+#[test]
+fn a_node_survives_a_disk_that_is_filled_just_before_a_checkpoint() {
+    let waits_ms = [6_600, 7_100, 7_600].map(|filled_ms| {
+        let run =
+            Run::script(&format!("crash:1:4000..30000 filled-disk:3:{filled_ms}..30000 --keep-segments 20"));
+        assert!(run.logged(3, "EXITED").is_empty(), "{}", run.0);
+        run.logged(3, "the disk has run out of space")[0] - filled_ms
+    });
+    assert!(waits_ms.iter().any(|ms| *ms < 20), "no checkpoint came right after the fault: {waits_ms:?}");
+}
+
 /// The other program also takes the first half of the reserve.
 #[test]
 fn a_needed_node_takes_the_last_publishes_when_its_disk_is_filled() {

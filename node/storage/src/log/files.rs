@@ -8,7 +8,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc::{Receiver, RecvTimeoutError, Sender, channel},
     },
@@ -18,8 +18,9 @@ use std::{
 use skein_node_env::{
     blocking::{self, Thread},
     disk::{Access, Disk, DiskFile},
+    lock::Mutex,
 };
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::{
     Log,
@@ -75,6 +76,8 @@ pub(super) struct Allocations {
     made: Notify,
     /// Whether the next segment had no room when the current one was begun.
     lacks_next: AtomicBool,
+    /// The allocator's queue while it keeps a reserve. It is weak, because the thread ends with its queue.
+    jobs: Mutex<Weak<Sender<Job>>>,
 }
 
 /// A file that is ready to become a segment: it has its name and its length, but no header yet.
@@ -234,6 +237,7 @@ impl SegmentFiles {
                 Ok(Job::Enlarge(number, bytes)) => drop(prepared.send(self.prepare_again(number, bytes))),
                 Ok(Job::SaveSummary(bytes)) => summary::save(self, &bytes),
                 Ok(Job::Retire(number)) => self.retire(number)?,
+                Ok(Job::ReleaseReserve(_done)) => self.release_reserve(1)?,
                 Ok(Job::LimitSpares(count_max)) => self.spare_segments_max = count_max,
                 Err(RecvTimeoutError::Timeout) if self.has_too_many() => {
                     self.shrink_file(SHRINK_STEP_BYTES)?;
@@ -328,6 +332,16 @@ impl Log {
         self.allocations.made.notified().await;
     }
 
+    /// Gives up a spare file now if the disk has run out of space, rather than at the next periodic check.
+    #[doc(hidden)]
+    pub async fn make_room_for_checkpoint(&self) {
+        let (done, released) = oneshot::channel();
+        let jobs = self.allocations.jobs.lock().upgrade();
+        if jobs.is_some_and(|jobs| jobs.send(Job::ReleaseReserve(done)).is_ok()) {
+            let _ = released.await;
+        }
+    }
+
     /// Returns how much more the log can certainly write if the disk has these free bytes, counting the spares.
     #[doc(hidden)]
     pub fn room_bytes(&self, free_bytes: u64) -> u64 {
@@ -360,7 +374,7 @@ fn parse_name(name: &str, suffix: &str) -> Option<SegmentNumber> {
 /// The handle to the thread that owns the directory while the log is open.
 pub(super) struct SegmentAllocator {
     /// Bounded by the number of segments: one preparation, and one retirement for each. Other jobs are rare.
-    jobs: Option<Sender<Job>>,
+    jobs: Option<Arc<Sender<Job>>>,
     prepared: Receiver<Result<PreparedSegment, LogFailure>>,
     thread: Option<Thread>,
 }
@@ -371,6 +385,8 @@ enum Job {
     Enlarge(SegmentNumber, u64),
     Retire(SegmentNumber),
     LimitSpares(usize),
+    /// The sender is dropped when that is done.
+    ReleaseReserve(oneshot::Sender<()>),
     SaveSummary(Vec<u8>),
 }
 
@@ -383,6 +399,10 @@ impl SegmentAllocator {
         on_failure: impl FnOnce(LogFailure) + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, queue) = channel();
+        let jobs = Arc::new(jobs);
+        if files.keeps_reserve {
+            *files.allocations.jobs.lock() = Arc::downgrade(&jobs);
+        }
         let (done, prepared) = channel();
         let body = move || {
             if let Err(failure) = files.keep(&queue, &done) {
