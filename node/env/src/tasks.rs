@@ -67,9 +67,8 @@ impl TaskGroup {
     /// Starts a task that is dropped, wherever it waits, when the group shuts down.
     #[track_caller]
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(
-            self.token.child_token().run_until_cancelled_owned(in_order(profile::task(future.boxed()))),
-        );
+        let task = self.token.child_token().run_until_cancelled_owned(profile::task(future.boxed()));
+        self.tracker.spawn(in_order(task.boxed()));
     }
 
     /// Starts a task that watches the [`token`](Self::token) and ends by itself.

@@ -227,7 +227,6 @@ impl RaftHandle {
             self.store.spill();
             return Ok(true);
         }
-        self.store.log.make_room_for_checkpoint().await;
         self.raft.trigger().snapshot().await.map_err(|fatal| self.failure(&fatal))?;
         let mut progress = self.raft.metrics();
         while progress.borrow_watched().snapshot < applied {

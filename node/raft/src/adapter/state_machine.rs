@@ -125,6 +125,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Checkpointer {
             changes.records.pop_last();
         }
         self.store.wait_durable().await?;
+        self.store.log.make_room_for_checkpoint().await;
         let position = changes.position.clone();
         let store = self.store.clone();
         // On a blocking thread, because there may be many records to encode.
