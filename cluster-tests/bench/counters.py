@@ -46,6 +46,12 @@ def read_all(cluster: Processes, tool_id: int | None = None) -> Reading:
     return Reading(times.at, counts)
 
 
+def read_first(cluster: Processes, tool_id: int | None = None) -> Reading:
+    """Begins a span. The times are read last, so that the cost of serving the metrics does not count."""
+    counts, times = read_all(cluster, tool_id).counts, read_times(cluster, tool_id)
+    return Reading(times.at, counts | times.counts)
+
+
 def of_metrics(texts: dict[int, str]) -> dict[str, dict[int, float]]:
     """Returns the counters that every node has."""
     counts = {

@@ -63,6 +63,8 @@ MEMORY_PAUSE_S = 6
 
 # An idle cluster is measured for so many spans, because some of its work is periodic.
 IDLE_SPANS = 2
+# Kafka's brokers are left idle for this long first, so that compiling their start does not count.
+JVM_START_S = 45
 
 ERRORS = (OSError, RuntimeError, subprocess.SubprocessError, KafkaException, AMQPError)
 
@@ -115,7 +117,7 @@ class Measurement:
 
     def measure_idle(self) -> None:
         begun, cluster = time.monotonic(), self.driver.cluster
-        time.sleep(MEMORY_PAUSE_S)
+        time.sleep(JVM_START_S if "kafka" in self.systems or "kafka-fsync" in self.systems else MEMORY_PAUSE_S)
         before = counters.read_times(cluster)
         time.sleep(self.options.seconds * IDLE_SPANS)
         us_per_s = counters.read_times(cluster).per_message(before, 1)[KEYS["cpu"]]
@@ -211,7 +213,7 @@ class Measurement:
                 if span.fault and is_begin:
                     self.fail_leader(span, line)
                 elif not span.fault and (line.startswith("begin") or line == "end"):
-                    marks.append(counters.read_all(self.driver.cluster))
+                    marks.append((counters.read_all if marks else counters.read_first)(self.driver.cluster))
                 elif line.startswith("{") and '"confirmed_per_s"' in line:
                     report.update(json.loads(line))
                     # Otherwise, deleting the queues would wait for the node.

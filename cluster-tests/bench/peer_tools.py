@@ -178,7 +178,8 @@ class ToolRun:
             now = self.usage(tool.process.pid)
             started = started or now.at
             if round(now.at - started) >= seconds:
-                samples.append((figures, now if samples else counters.read_all(self.driver.cluster, tool.process.pid)))
+                now = now if samples else counters.read_first(self.driver.cluster, tool.process.pid)
+                samples.append((figures, now))
                 if round(now.at - samples[0][1].at) >= seconds:
                     # A stall makes an interval longer.
                     lengths = [later.at - earlier.at for (_, earlier), (_, later) in pairwise(samples)]

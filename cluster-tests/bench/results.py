@@ -98,7 +98,8 @@ class Loss:
 FAULT_ROWS = (Row(KILL, "Leader killed", "gap"), Row(VANISH, "Leader's host vanishes", "gap"))
 CLUSTER_ROWS = (Row(MEMORY, "Memory after all loads", "memory"), *FAULT_ROWS)
 IDLE_ROWS = (Row(IDLE, "A new, idle cluster", "idle-cpu"), Row(IDLE, "Memory of a new, idle cluster", "memory"))
-HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS), *IDLE_ROWS, *CLUSTER_ROWS)
+# A load that tunes only Skein is no fair comparison.
+HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS if not load.setting), *IDLE_ROWS, *CLUSTER_ROWS)
 
 
 def amend(results: Results, later: Results) -> None:

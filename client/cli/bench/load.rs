@@ -34,7 +34,6 @@ pub(super) struct Counters {
     sent_count: AtomicU64,
     confirmed_count: AtomicU64,
     received_count: AtomicU64,
-    acked_count: AtomicU64,
     last_confirm_ns: AtomicU64,
     gap_ns_max: AtomicU64,
 }
@@ -45,7 +44,6 @@ pub(super) struct Counts {
     pub(super) sent_count: u64,
     pub(super) confirmed_count: u64,
     pub(super) received_count: u64,
-    pub(super) acked_count: u64,
 }
 
 /// The results of one producer.
@@ -73,7 +71,6 @@ impl Counts {
             sent_count: self.sent_count - earlier.sent_count,
             confirmed_count: self.confirmed_count - earlier.confirmed_count,
             received_count: self.received_count - earlier.received_count,
-            acked_count: self.acked_count - earlier.acked_count,
         }
     }
 }
@@ -88,7 +85,6 @@ impl Counters {
             sent_count: AtomicU64::new(0),
             confirmed_count: AtomicU64::new(0),
             received_count: AtomicU64::new(0),
-            acked_count: AtomicU64::new(0),
             last_confirm_ns: AtomicU64::new(0),
             gap_ns_max: AtomicU64::new(0),
         }
@@ -105,7 +101,6 @@ impl Counters {
             sent_count: self.sent_count.load(Ordering::Relaxed),
             confirmed_count: self.confirmed_count.load(Ordering::Relaxed),
             received_count: self.received_count.load(Ordering::Relaxed),
-            acked_count: self.acked_count.load(Ordering::Relaxed),
         }
     }
 
@@ -256,7 +251,6 @@ pub(super) async fn consume(
                 counters.received_count.fetch_add(count, Ordering::Relaxed);
                 // Like a worker, do not keep the answer: the ack may then share an entry with the next publish.
                 drop(batch.ack());
-                counters.acked_count.fetch_add(count, Ordering::Relaxed);
             }
             () = &mut stopped => break,
         }

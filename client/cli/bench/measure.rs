@@ -189,26 +189,23 @@ async fn tell_each_second(
         let now = counters.snapshot();
         processes.sample()?;
         output.progress_line(&format!(
-            "{second:>3} s  sent {:>9}/s  confirmed {:>9}/s  received {:>9}/s  acked {:>9}/s",
+            "{second:>3} s  sent {:>9}/s  confirmed {:>9}/s  received {:>9}/s",
             now.sent_count - before.sent_count,
             now.confirmed_count - before.confirmed_count,
             now.received_count - before.received_count,
-            now.acked_count - before.acked_count,
         ))?;
         before = now;
     }
     Ok(())
 }
 
-/// Waits until everything confirmed was received and acked, or nothing new arrives any more.
+/// Waits until everything confirmed was received, or nothing new arrives any more.
 async fn drain(counters: &Counters, published: &[ProducerStats], groups: u32) {
     let matching_count: u64 = published.iter().map(|published| published.confirmed.count()).sum();
     let confirmed_count = matching_count * u64::from(groups);
     let mut seen = counters.snapshot();
     let mut last_progress = Instant::now();
-    while seen.received_count.min(seen.acked_count) < confirmed_count
-        && last_progress.elapsed() < DRAIN_IDLE_MAX
-    {
+    while seen.received_count < confirmed_count && last_progress.elapsed() < DRAIN_IDLE_MAX {
         time::sleep(DRAIN_CHECK_INTERVAL).await;
         let now = counters.snapshot();
         if now != seen {

@@ -65,7 +65,8 @@ impl Report {
             "sent_per_s": per_s(self.counts.sent_count),
             "confirmed_per_s": per_s(self.counts.confirmed_count),
             "received_per_s": per_s(self.counts.received_count),
-            "acked_per_s": per_s(self.counts.acked_count),
+            // Each message is acked as it arrives, and the answer is not awaited.
+            "acked_per_s": per_s(self.counts.received_count),
             "confirm_ms": latency(&self.confirm),
             "end_to_end_ms": latency(&self.end_to_end),
             "gap_ms_max": rounded(self.gap_max.as_secs_f64() * 1e3, 3),
@@ -121,10 +122,7 @@ impl Report {
             row("confirmed", "confirmed_per_s", Some(&self.confirm)),
         ];
         if self.verdict.is_some() {
-            rates.extend([
-                row("received", "received_per_s", Some(&self.end_to_end)),
-                row("acked", "acked_per_s", None),
-            ]);
+            rates.extend([row("received", "received_per_s", Some(&self.end_to_end))]);
         }
         let others = FIGURES
             .into_iter()
@@ -165,12 +163,7 @@ mod tests {
         (1..=1_000).for_each(|us| confirm.record_ns(us * 1_000));
         Report {
             measured_for: Duration::from_secs(2),
-            counts: Counts {
-                sent_count: 1_000,
-                confirmed_count: 1_000,
-                received_count: 900,
-                acked_count: 800,
-            },
+            counts: Counts { sent_count: 1_000, confirmed_count: 1_000, received_count: 900 },
             confirm,
             end_to_end: Latency::default(),
             gap_max: Duration::from_millis(7),
