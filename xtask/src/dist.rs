@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::{
     ci::NO_SKIP_VARIABLE,
-    repository, site, suite,
+    pgo, repository, site,
     upgrade::{exit_code, succeed, target_dir},
 };
 
@@ -18,7 +18,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PROGRAMS: [&str; 2] = ["skein-node", "skein"];
 const CHART: &str = "deploy/helm/skein";
 
-/// Writes `dist` in the target directory, from a release build or from the programs in a directory.
+/// Writes `dist` in the target directory, from a profile-guided build or from the programs in a directory.
 pub(crate) fn write(root: &Path, programs: Option<&str>) -> Result<ExitCode> {
     ensure!(cfg!(target_os = "linux"), "the image needs programs for Linux; run this there");
     // The directory is renamed to `dist` only when all files are written.
@@ -80,13 +80,9 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
 
 /// Returns the directory of the programs, after building them if none is given.
 fn built(root: &Path, given: Option<&str>) -> Result<PathBuf> {
-    let dir = if let Some(given) = given {
-        path::absolute(given)?
-    } else {
-        let mut build = suite::cargo();
-        build.args(["build", "--locked", "--release", "--target-dir"]).arg(target_dir()?);
-        succeed(build.args(PROGRAMS.iter().flat_map(|name| ["--bin", name])).current_dir(root))?;
-        target_dir()?.join("release")
+    let dir = match given {
+        Some(given) => path::absolute(given)?,
+        None => pgo::build_programs(root, None)?,
     };
     for program in PROGRAMS {
         let version = output(Command::new(dir.join(program)).arg("--version"))?;

@@ -15,6 +15,7 @@ mod dist;
 mod install;
 mod markdown;
 mod outside;
+mod pgo;
 mod planted;
 mod released_api;
 mod repository;
@@ -44,6 +45,8 @@ usage: cargo xtask <command>
            rewrites the generated pages in docs/reference
   package  packages the published crates, and checks what is in them
   install  installs the programs from those packages and from the last commit, and runs the demo with each
+  pgo      builds the node with profile-guided optimisation, into target/pgo/programs; with --programs DIR,
+           the other programs come from there
   dist     writes a release into target/dist: the programs, the image, the chart, the wheel, the manual, checksums;
            with --programs DIR, takes skein-node and skein from there instead of building them
   kubernetes
@@ -90,6 +93,8 @@ fn run() -> Result<ExitCode> {
         ["site", "--check"] => site::check(root),
         ["package"] => install::package(root),
         ["install"] => install::install(root),
+        ["pgo"] => pgo::write(root, None),
+        ["pgo", "--programs", programs] => pgo::write(root, Some(programs)),
         ["dist"] => dist::write(root, None),
         ["dist", "--programs", programs] => dist::write(root, Some(programs)),
         ["kubernetes"] => dist::kubernetes(root, None),

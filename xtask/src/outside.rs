@@ -35,7 +35,7 @@ const HARNESS: &str = "harness";
 const PYTHON_DIRS: [&str; 7] = [HARNESS, "amqp", "bench", "company", "kafka", "manual", "released"];
 
 /// The programs that the benchmark runs.
-const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
+pub(crate) const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
 
 /// A shell command that succeeds if librdkafka can be built.
 const NATIVE_PROBE: &str =
@@ -94,8 +94,7 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
         let separate = arguments.windows(2).find(|pair| pair[0] == option).map(|pair| pair[1]);
         separate.or_else(|| arguments.iter().find_map(|word| word.strip_prefix(option)?.strip_prefix('=')))
     };
-    let mut command = python(root, &PYTHON_DIRS)?;
-    command.arg(root.join(DIR).join("bench/bench_main.py")).arg("--tools").arg(tools_dir()?);
+    let mut command = bench_command(root)?;
     let only_prints =
         value("--render").is_some() || arguments.contains(&"--help") || arguments.contains(&"-h");
     if !only_prints && value("--programs").is_none() {
@@ -109,6 +108,12 @@ pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
         command.arg("--programs").arg(upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?);
     }
     exit_code(command.args(arguments))
+}
+
+pub(crate) fn bench_command(root: &Path) -> Result<Command> {
+    let mut command = python(root, &PYTHON_DIRS)?;
+    command.arg(root.join(DIR).join("bench/bench_main.py")).arg("--tools").arg(tools_dir()?);
+    Ok(command)
 }
 
 /// Builds the programs, and rewrites the generated pages of `docs/reference`.
