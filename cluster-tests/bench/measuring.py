@@ -206,7 +206,8 @@ class Measurement:
 
     def follow(self, arguments: list[str], span: Span, report: Report) -> None:
         """Runs a generator, acts on its lines, and puts its result into `report`."""
-        generator, marks = self.driver.launch(arguments, span), []
+        generator = self.driver.launch(arguments, span)
+        marks: list[counters.Reading] = []
         try:
             for line in generator.lines(span.warm_up + span.seconds + self.options.load_limit):
                 is_begin = line.startswith(("begin", "1 s "))
