@@ -120,6 +120,7 @@ enum Step {
     Detach(usize),
     /// The consumer has seen this range of what it holds.
     Leave(usize, OffsetRange),
+    ReleaseUnseen(usize, OffsetRange),
     Remove(usize),
     Ack(usize, OffsetRange),
     Nack(usize, OffsetRange),
@@ -154,6 +155,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (slot(), credit()).prop_map(|(slot, credit)| Step::SetCredit(slot, credit)),
         1 => slot().prop_map(Step::Detach),
         2 => (slot(), range()).prop_map(|(slot, seen)| Step::Leave(slot, seen)),
+        2 => (slot(), range()).prop_map(|(slot, range)| Step::ReleaseUnseen(slot, range)),
         2 => slot().prop_map(Step::Remove),
         5 => (slot(), range()).prop_map(|(slot, range)| Step::Ack(slot, range)),
         2 => (slot(), range()).prop_map(|(slot, range)| Step::Nack(slot, range)),

@@ -128,6 +128,8 @@ pub struct AmqpSubscription {
     last_return: u64,
     is_last_deferrable: bool,
     credit: u32,
+    /// Whether the credit stays 0 until the client may be sent more.
+    is_stopped: bool,
     message_bytes: u64,
     lease_ms: u32,
     renew_at: Option<Instant>,
@@ -162,19 +164,20 @@ impl AmqpSubscription {
         allowance: u64,
     ) -> (Self, Feed) {
         let (mailbox, requests) = Mailbox::new();
-        let credit = credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS));
-        subscribe.credit = Some(credit);
+        subscribe.credit = Some(credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS)));
         let (service, request) = (service.clone(), Arc::clone(context));
-        let has_group = as_stream.is_none();
-        let uses_credit = has_group && !subscribe.polls;
-        let nack_budget = NackBudget::new(context.namespace.to_string(), subscribe.queue.clone());
+        let subscription = Self::new(mailbox, context.namespace.to_string(), &subscribe, as_stream.is_none());
         let opening = async move {
             match as_stream {
                 Some(options) => service.consume_stream(&request, subscribe, options, requests).await,
                 None => service.consume(&request, subscribe, requests).await,
             }
         };
-        let subscription = Self {
+        (subscription, Feed { source, responses: stream::once(opening).try_flatten().boxed() })
+    }
+
+    fn new(mailbox: Mailbox, namespace: String, subscribe: &Subscribe, has_group: bool) -> Self {
+        Self {
             requests: Some(mailbox),
             paused: None,
             backlog: DeliveryBacklog::default(),
@@ -183,12 +186,13 @@ impl AmqpSubscription {
             received_end: Offset::ZERO,
             contested_below: Offset::ZERO,
             unsent: Vec::new(),
-            nack_budget,
+            nack_budget: NackBudget::new(namespace, subscribe.queue.clone()),
             sent_settlements: 0,
             answered_settlements: 0,
             last_return: 0,
             is_last_deferrable: false,
-            credit: credit.messages,
+            credit: subscribe.credit.unwrap_or_default().messages,
+            is_stopped: false,
             message_bytes: MESSAGE_BYTES_GUESS,
             lease_ms: RENEWED_LEASE_MS_MIN,
             renew_at: None,
@@ -197,13 +201,12 @@ impl AmqpSubscription {
             ready_count: 0,
             has_group,
             is_open: false,
-            uses_credit,
+            uses_credit: has_group && !subscribe.polls,
             polls: Polls::default(),
             is_cancelling: false,
             has_left: false,
             has_ended: false,
-        };
-        (subscription, Feed { source, responses: stream::once(opening).try_flatten().boxed() })
+        }
     }
 
     /// Returns how many messages the client has not settled.
@@ -311,9 +314,12 @@ impl AmqpSubscription {
         }
     }
 
-    /// Returns the messages not yet sent to the client. They come back unless the credit was lowered before.
+    /// Returns the messages not yet sent to the client, and stops deliveries until it has an allowance again.
     pub fn return_backlog(&mut self) {
         if self.has_group && self.backlog.count() > 0 {
+            // Credit for the unacked messages alone would bring these back if the leader has lost one of their leases.
+            (self.credit, self.is_stopped) = (0, true);
+            self.send(Request::Credit(credit_for(0)));
             let unseen: Vec<_> = mem::take(&mut self.backlog).offsets().map(on_wire).collect();
             for chunk in unseen.chunks(SETTLE_RANGES_MAX) {
                 self.send_settlement(StreamSettle { unseen: chunk.to_vec(), ..StreamSettle::default() });
@@ -336,7 +342,8 @@ impl AmqpSubscription {
         let window =
             (WINDOW_BYTES / self.message_bytes.max(1)).clamp(WINDOW_MESSAGES_MIN, WINDOW_MESSAGES_MAX);
         let ahead = self.backlog.count().saturating_add(allowance.beyond_backlogs).min(allowance.total);
-        let credit = credit_for(self.unacked_count + ahead.min(window));
+        self.is_stopped &= allowance.total == 0;
+        let credit = credit_for(if self.is_stopped { 0 } else { self.unacked_count + ahead.min(window) });
         // A prefetch is kept exactly. The window is not worth a request for each message.
         let slack = if ahead > window && credit.messages < CREDIT_MESSAGES_MAX { window / 2 } else { 1 };
         if u64::from(credit.messages.abs_diff(self.credit)) >= slack {
@@ -502,4 +509,34 @@ fn credit_for(messages: u64) -> Credit {
 /// A consumer holds far fewer messages than a `u32` counts.
 fn on_wire(range: OffsetRange) -> node::OffsetRange {
     node::OffsetRange { first: range.first.get(), count: u32::try_from(range.count).unwrap_or(u32::MAX) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use futures::FutureExt as _;
+    use skein_proto::schema::node::DeliveryBatch;
+
+    use super::*;
+
+    #[test]
+    fn a_returned_backlog_stops_deliveries_until_the_client_asks_for_more() {
+        let (mailbox, mut requests) = Mailbox::new();
+        let mut sent = || Vec::from_iter(iter::from_fn(|| requests.next().now_or_never()??.request));
+        let mut subscription = AmqpSubscription::new(mailbox, String::new(), &Subscribe::default(), true);
+        subscription.hold(OffsetRange::new(Offset::ZERO, 1));
+        let batch = vec![0x0a, 0].into();
+        let deliveries = vec![DeliveryBatch { first_offset: 1, count: 1, batch, ..DeliveryBatch::default() }];
+        subscription.on_response(Charged::free(ConsumeResponse { deliveries, ..ConsumeResponse::default() }));
+
+        subscription.return_backlog();
+        subscription.grant(Allowance { total: 0, beyond_backlogs: 0 });
+        let unseen = vec![node::OffsetRange { first: 1, count: 1 }];
+        let settle = StreamSettle { settle_id: 1, unseen, ..StreamSettle::default() };
+        assert_eq!(sent(), [Request::Credit(credit_for(0)), Request::Settle(settle)]);
+
+        subscription.grant(Allowance { total: 2, beyond_backlogs: 2 });
+        assert_eq!(sent(), [Request::Credit(credit_for(3))]);
+    }
 }

@@ -12,13 +12,13 @@ use super::{
 
 impl Deliverer {
     pub(super) async fn on_pull(&mut self, Pull { consumer, more, limits, unsent, reply }: Pull) {
+        self.touch_group_of(consumer);
         if !unsent.is_empty() {
             self.group.replica().with_messages(|shard| {
                 self.dispatcher.release_unseen(consumer, unsent.iter(), &StoredMessages(shard));
             });
         }
         let Some(unacked) = self.dispatcher.pull(consumer, more, limits) else { return };
-        self.touch_group_of(consumer);
         if more.messages > 0 {
             self.deliver(&mut Vec::new()).await;
         }

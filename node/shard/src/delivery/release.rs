@@ -21,10 +21,10 @@ use super::{
 impl Deliverer {
     /// Takes back messages that no application has seen. That needs no replication.
     pub(super) fn return_unseen(&mut self, consumer: ConsumerId, unseen: Vec<OffsetRange>) {
+        self.touch_group_of(consumer);
         self.group
             .replica()
             .with_messages(|shard| self.dispatcher.release_unseen(consumer, unseen, &StoredMessages(shard)));
-        self.touch_group_of(consumer);
     }
 
     /// Ends the leases, and adds to the `returns` to replicate. Returns the messages that their consumers do not hold.

@@ -5,7 +5,7 @@ use skein_proto::ids::Offset;
 use super::Dispatcher;
 use crate::{
     dispatch::{
-        ConsumerId, Ready, Refusal, Settlements, Stored,
+        ConsumerId, GroupKey, Ready, Refusal, Settlements, Stored,
         consumer::{Consumer, Lease},
         group::Group,
     },
@@ -106,10 +106,19 @@ impl Dispatcher {
                 for left in open.iter() {
                     self.timers.set(key, group.take_back(key.queue, left, ready, stored), stored);
                 }
+                self.deadlines.end_idling(id, consumer);
                 reached = range.end();
             }
         }
         self.work.insert(key);
+        self.after_leases_ended(key, id);
+    }
+
+    /// The consumer may have credit again, and a single active consumer may have waited for these leases.
+    fn after_leases_ended(&mut self, key: GroupKey, id: ConsumerId) {
+        self.offer_turn(id);
+        self.offer_turn_to_active(key);
+        self.forget_if_done(id);
     }
 
     fn settle(
@@ -168,9 +177,7 @@ impl Dispatcher {
             // The next messages of a key may be for another consumer, even if this one takes no more.
             self.work.insert(key);
         }
-        self.offer_turn(id);
-        self.offer_turn_to_active(key);
-        self.forget_if_done(id);
+        self.after_leases_ended(key, id);
         settlements
     }
 }

@@ -118,6 +118,7 @@ impl Model {
                 dispatcher.detach(id);
             }),
             Step::Leave(slot, seen) => self.leave(slot, seen),
+            Step::ReleaseUnseen(slot, range) => self.release_unseen(slot, range),
             Step::Remove(slot) => self.remove(slot),
             Step::Ack(slot, range) => self.settle(slot, range, SettleAction::Ack),
             Step::Nack(slot, range) => self.settle(slot, range, SettleAction::Nack),
@@ -207,10 +208,20 @@ impl Model {
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.detached = true;
         }
+        self.undo_deliveries(slot, |offset| !seen.contains(offset));
+    }
+
+    fn release_unseen(&mut self, slot: usize, range: OffsetRange) {
+        let Some(id) = self.slots[slot] else { return };
+        self.dispatcher.release_unseen(id, [range], &self.stored);
+        self.undo_deliveries(slot, |offset| range.contains(offset));
+    }
+
+    fn undo_deliveries(&mut self, slot: usize, is_unseen: impl Fn(Offset) -> bool) {
         for (offset, state) in (0..).zip(&mut self.groups[slot % 2]) {
             if let State::Leased { consumer, attempt, .. } = *state
-                && consumer == id
-                && !seen.contains(Offset::new(offset))
+                && Some(consumer) == self.slots[slot]
+                && is_unseen(Offset::new(offset))
             {
                 let is_purged = offset < self.stored.first;
                 let ready = State::Ready { attempts: attempt - 1, not_before_ms: 0 };

@@ -256,6 +256,15 @@ pub(super) fn brief(deliveries: &[Delivery]) -> Vec<(u64, u64, u32, u32)> {
 }
 
 #[test]
+fn a_consumer_that_releases_unseen_messages_can_use_its_credit_again() {
+    let mut dispatcher = dispatcher(5);
+    dispatcher.add_consumer(key(1), id(1), Credit { messages: 2, ..PLENTY }, 0).unwrap();
+    assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 2, 1)]);
+    dispatcher.release_unseen(id(1), [range_of(1, 1)], &ALL_RETAINED);
+    assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 1, 1, 1)]);
+}
+
+#[test]
 fn consumers_share_the_ready_messages() {
     let mut dispatcher = dispatcher(3);
     for consumer in 1..=3 {
