@@ -10,6 +10,7 @@ use tokio::time;
 use super::{PARTITIONS, TOPIC};
 use crate::{
     clients::Clients,
+    cluster::roster,
     trace,
     workloads::kafka::client::{Link, Topic},
 };
@@ -54,6 +55,7 @@ pub(super) struct Producer {
     /// The instance that made the last commit in the new protocol. Its `EndTxn` is resent during the next transaction.
     delayed: Option<Transactional<'static>>,
     needs_init: bool,
+    has_changed_id: bool,
     home: Link,
     group: Link,
     writers: Vec<Writer>,
@@ -74,6 +76,7 @@ impl Producer {
             instance: Transactional { name, topic: TOPIC, bumps_epoch, id: -1, epoch: -1 },
             delayed: None,
             needs_init: true,
+            has_changed_id: false,
             home: topic.transaction_coordinator(name),
             group: topic.coordinator(name),
             writers: (0..PARTITIONS).map(writer).collect(),
@@ -187,7 +190,14 @@ impl Producer {
             let instance = self.instance;
             let init = async |node: &mut Connection| instance.init(node, TIMEOUT_MS.into()).await;
             let next = self.home.call("InitProducerId", init).await?;
-            ensure!(next.epoch > instance.epoch, "the epoch {} was given out again", next.epoch);
+            if instance.id < 0 || next.id == instance.id {
+                ensure!(next.epoch > instance.epoch, "the epoch {} was given out again", next.epoch);
+            } else {
+                // A recovery uses up all epochs of a producer id.
+                let is_recovered = roster::with(|roster| roster.torn_write_given_up_at.is_some());
+                ensure!(is_recovered && !self.has_changed_id, "the producer id has changed to {}", next.id);
+                self.has_changed_id = true;
+            }
             self.continue_as(next);
         }
         Ok(())
