@@ -134,6 +134,8 @@ pub(crate) enum Load {
     Backlog,
     /// Calls that follow a single deferred ack.
     Lone,
+    /// A deferred ack just before the script's first fault.
+    LastAck,
 }
 
 /// Choices that replace those of the seed.

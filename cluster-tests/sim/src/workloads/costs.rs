@@ -11,7 +11,7 @@ use futures::{
 use skein_client::{Message, Producer, QueueSettings};
 use skein_node_env::net::Network as _;
 use skein_proto::{
-    ids::NodeId,
+    ids::{NodeId, ShardId},
     names::DEFAULT_GROUP,
     schema::broker::{
         ConsumeRequest, OffsetRange, StreamSettle, Subscribe, broker_client::BrokerClient,
@@ -27,6 +27,7 @@ use super::amqp;
 use crate::{
     clients::{Clients, STEP_LIMIT},
     network::address,
+    operator::time_until,
     system, trace,
     world::{FAULTS_MS, HTTP_PORT, Load},
 };
@@ -89,6 +90,7 @@ pub(super) async fn run(cx: &Clients, load: Load) -> Result<()> {
             Box::pin(calls_after_an_ack(cx)).await?;
             Box::pin(transfer_after_an_ack(cx)).await?;
         }
+        Load::LastAck => Box::pin(fault_after_an_ack(cx)).await?,
     }
     Ok(())
 }
@@ -163,10 +165,33 @@ async fn calls_after_an_ack(cx: &Clients) -> Result<()> {
     Ok(())
 }
 
-/// Uses a bare stream, because a library would hide the loss of the ack by sending it again.
 async fn transfer_after_an_ack(cx: &Clients) -> Result<()> {
-    publish_to_each(&[create(cx, "moved", false).await?], 1).await?;
-    let queue = cx.client.get_queue("moved").await?;
+    let transfer = async |shard, leader| {
+        cx.client.transfer_leader(shard, NodeId::new(leader % u64::from(cx.world.nodes) + 1)).await?;
+        Ok(())
+    };
+    unacked_after(cx, "transfer", system::now() + 2 * QUIET_AFTER, transfer).await
+}
+
+async fn fault_after_an_ack(cx: &Clients) -> Result<()> {
+    let during = &cx.faults.first().context("the script has no fault")?.during;
+    let wait = async |_, _| {
+        time::sleep(time_until(during.end)).await;
+        Ok(())
+    };
+    unacked_after(cx, "fault", during.start, wait).await
+}
+
+/// Acks a queue's only message just before `at`, and then runs `event` with the queue's shard and leader. Uses a bare
+/// stream, because a library would hide the loss of the ack by sending it again.
+async fn unacked_after(
+    cx: &Clients,
+    name: &str,
+    at: Duration,
+    event: impl AsyncFnOnce(ShardId, u64) -> Result<()>,
+) -> Result<()> {
+    publish_to_each(&[create(cx, name, false).await?], 1).await?;
+    let queue = cx.client.get_queue(name).await?;
     let leader = queue.leader.context("the shard has no leader")?.get();
     let (requests, outbound) = mpsc::unbounded();
     let subscribe = Subscribe { queue: queue.name, group: DEFAULT_GROUP.to_owned(), ..Subscribe::default() };
@@ -175,7 +200,7 @@ async fn transfer_after_an_ack(cx: &Clients) -> Result<()> {
     let outbound = outbound.map(|request| ConsumeRequest { request: Some(request) });
     let mut responses = broker.consume(outbound).await?.into_inner();
     while responses.message().await?.context("the stream has ended")?.deliveries.is_empty() {}
-    time::sleep(QUIET_AFTER).await;
+    time::sleep(time_until(at.saturating_sub(ACK_ARRIVES_AFTER))).await;
     let acks = vec![OffsetRange { first: 0, count: 1 }];
     requests.unbounded_send(Request::Settle(StreamSettle {
         acks,
@@ -183,8 +208,8 @@ async fn transfer_after_an_ack(cx: &Clients) -> Result<()> {
         ..StreamSettle::default()
     }))?;
     time::sleep(ACK_ARRIVES_AFTER).await;
-    cx.client.transfer_leader(queue.shard, NodeId::new(leader % u64::from(cx.world.nodes) + 1)).await?;
-    note("unacked after a transfer", cx.client.get_group("moved", DEFAULT_GROUP).await?.unacked_count);
+    event(queue.shard, leader).await?;
+    note(&format!("unacked after a {name}"), cx.client.get_group(name, DEFAULT_GROUP).await?.unacked_count);
     Ok(())
 }
 

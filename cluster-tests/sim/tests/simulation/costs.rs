@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use crate::Run;
 
 fn measure(load: &str) -> BTreeMap<String, u32> {
-    let run = Run::script(&format!("--measure {load}"));
+    measure_with("", load)
+}
+
+fn measure_with(faults: &str, load: &str) -> BTreeMap<String, u32> {
+    let run = Run::script(&format!("{faults} --measure {load}"));
     let measured = run.lines().filter_map(|(_, line)| line.strip_prefix("measured ")?.split_once(": "));
     measured.map(|(name, value)| (name.to_owned(), value.parse().expect("a count"))).collect()
 }
@@ -59,4 +63,11 @@ fn no_confirm_count_close_or_transfer_waits_for_a_deferred_ack_or_misses_it() {
         assert!(cost["close ms"] <= 15, "{cost:?}");
         assert_eq!((cost["unacked of two"], cost["unacked after a transfer"]), (1, 0), "{cost:?}");
     }
+}
+
+#[test]
+fn a_node_that_stops_stores_its_deferred_acks() {
+    let unacked = |fault| measure_with(fault, "last-ack --nodes 1")["unacked after a fault"];
+    // The crash shows that the ack was still deferred.
+    assert_eq!(["crash:1:6000..9000", "stop:1:6000..9000"].map(unacked), [1, 0]);
 }
