@@ -289,8 +289,10 @@ members = [
         }
         assert_eq!(placement(8, "shards = 7").shards_per_node(7), 0);
         assert_eq!(placement(64, "").first_shard_count(33), Some(256));
-        assert_eq!([1, 3, 4, 8].map(|threads| placement(threads, "").shards_per_node(3)), [1, 1, 2, 4]);
-        assert_eq!([1, 4, 5].map(|initial| placement(1, "").shards_per_node(initial)), [0, 0, 1]);
+        let by_default = |threads, initial| placement(threads, "").shards_per_node_in(initial, true);
+        assert_eq!([1, 3, 4, 8].map(|threads| by_default(threads, 3)), [1, 1, 2, 4]);
+        assert_eq!([1, 4, 5].map(|initial| by_default(1, initial)), [0, 0, 1]);
+        assert_eq!(placement(8, "").shards_per_node(3), 0);
     }
 
     #[test]

@@ -59,11 +59,17 @@ impl PlacementConfig {
     /// Returns how many shards a growing cluster gets for each node. By default, one whose operator has chosen
     /// few shards gets no more.
     pub fn shards_per_node(&self, initial_shard_count: u32) -> u32 {
+        self.shards_per_node_in(initial_shard_count, false)
+    }
+
+    /// Like [`Self::shards_per_node`]. `is_default` tells that no node is known to set `cluster.shards`.
+    #[doc(hidden)]
+    pub fn shards_per_node_in(&self, initial_shard_count: u32, is_default: bool) -> u32 {
         let for_threads = self.shards_for_threads.unwrap_or_default();
         self.shards_per_node.unwrap_or(match initial_shard_count {
             FORMER_DEFAULT_SHARDS.. => for_threads.max(2),
-            // Only these can be the default. A node that has joined may lack the setting that chose another.
-            3 | 5 | 7 => for_threads,
+            // Only these can be the default, also if the founders that chose another number are gone.
+            3 | 5 | 7 if is_default => for_threads,
             _ => 0,
         })
     }
@@ -83,7 +89,9 @@ impl PlacementConfig {
         self.shards_for_threads = Some(count.clamp(1, SHARDS_PER_NODE_MAX));
     }
 
-    pub(super) const fn has_default_shards(&self) -> bool {
+    /// Returns whether this node leaves `cluster.shards` unset.
+    #[doc(hidden)]
+    pub const fn has_default_shards(&self) -> bool {
         self.shards_for_threads.is_some()
     }
 

@@ -4,7 +4,14 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use skein_client::{Client, QueueSettings};
-use skein_cluster_tests::cluster::{Cluster, Setup};
+use skein_cluster_tests::{
+    cluster::{Cluster, Setup},
+    wait,
+};
+use skein_proto::{
+    broker::GetPlacementRequest,
+    ids::{NodeId, ShardId},
+};
 use tokio::time;
 
 /// The node that is lost. It would form shards 2, 5 and 8.
@@ -15,6 +22,8 @@ const END_LIMIT: Duration = Duration::from_secs(20);
 
 /// Leaders are known when a message is published, so it is confirmed within this time.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(10);
+
+const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_shards_of_a_founder_that_is_lost_at_once_are_formed_by_the_others() -> Result<()> {
@@ -68,6 +77,35 @@ async fn eight_shards_are_formed_if_a_founder_insists_and_stay_without_the_setti
     fs::write(cluster.config_file(2)?, unset)?;
     cluster.heal().await?;
     expect_shards(&cluster, 8).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_joined_adds_shards_unless_the_founder_chose_few() -> Result<()> {
+    let counts = tokio::try_join!(Box::pin(shards_of_four_nodes(0)), Box::pin(shards_of_four_nodes(3)))?;
+    ensure!(counts == (4, 3), "{counts:?}");
+    Ok(())
+}
+
+/// Grows a cluster from one founder. The last step is planned by a node whose file lacks `cluster.shards`.
+async fn shards_of_four_nodes(shards: u32) -> Result<u32> {
+    let setup = Setup { node_count: 1, shards, ..without_shard_count() };
+    let mut cluster = Cluster::start_with(&setup).await?;
+    let client = Client::connect(cluster.addresses()).await?;
+    for node_count in 2..=4 {
+        if node_count == 4 {
+            // Leaders are balanced only after 15 quiet seconds.
+            client.transfer_leader(ShardId::CATALOG, NodeId::new(2)).await?;
+        }
+        let invitation = cluster.invite(None).await?;
+        cluster.join(&invitation, &setup.settings)?;
+        cluster.wait_settled(SETTLE_LIMIT).await?;
+    }
+    wait::until("the plan for four nodes", SETTLE_LIMIT, async || {
+        let placement = client.get_placement(&GetPlacementRequest {}).await?;
+        ensure!(placement.nodes.len() == 4 && !placement.planning, "{placement:?}");
+        Ok(placement.desired_shard_count)
+    })
+    .await
 }
 
 /// With more threads, the planner would add shards.

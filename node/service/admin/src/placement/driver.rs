@@ -93,6 +93,7 @@ impl PlannerDriver<'_> {
         if let Some(mut layout) = plan.layout {
             // An upgraded cluster also gets a first layout, and keeps its shards.
             if stored.is_none()
+                && survey.has_default_shards
                 && self.with_catalog(|catalog| catalog.queues().next().is_none())
                 && let Some(count) = self.reporter.config.first_shard_count(layout.peak_node_count)
             {

@@ -86,6 +86,7 @@ impl Reporter {
             stored_bytes,
             margin_bytes: MARGIN_SEGMENTS * segment_bytes,
             disk: Some(self.report_disk()),
+            has_default_shards: self.config.has_default_shards(),
             free_bytes: if disk.is_low { 0 } else { disk.free_bytes.saturating_sub(disk.mark_bytes) },
             shards: led.map(|group| (group.shard().get(), self.report_shard(group))).collect(),
             peers: lock(&self.absences)

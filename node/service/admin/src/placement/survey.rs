@@ -24,6 +24,8 @@ pub(super) struct Survey {
     pub dead_after: Option<Duration>,
     /// Whether a quorum of the catalog's voters has reported. Fewer nodes may be the ones that are cut off.
     pub has_quorum: bool,
+    /// Whether no reporting node sets `cluster.shards`. A node that has joined may lack the founders' setting.
+    pub has_default_shards: bool,
     sick: BTreeSet<NodeId>,
     options: Options,
 }
@@ -53,13 +55,15 @@ impl Survey {
         reporter.adopt_traffic(shards.iter().map(|(shard, (_, led))| (shard.get(), led.traffic_bytes_per_s)));
         let is_sick = |node: &NodeId| router.health().is_sick(*node) || reporter.is_flapping(*node);
         let (config, initial_shard_count) = (&reporter.config, handles.shard_count);
+        let has_default_shards = nodes.values().all(|report| report.has_default_shards);
         Self {
             dead_after: config.dead_node_after(),
             has_quorum: is_quorum(&handles.groups.catalog().voters()),
+            has_default_shards,
             sick: nodes.keys().copied().filter(is_sick).collect(),
             options: Options {
                 initial_shard_count,
-                shards_per_node: config.shards_per_node(initial_shard_count),
+                shards_per_node: config.shards_per_node_in(initial_shard_count, has_default_shards),
             },
             nodes,
             shards,
