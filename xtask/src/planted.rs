@@ -211,7 +211,7 @@ const PLANTS: [Plant; 57] = [
     plant(
         "late-stage-accepted",
         "kafka_transactions::transfers_are_atomic_however_they_end",
-        "waiting for the stable offsets to reach the ends",
+        "a record was accepted after its transaction had ended",
     ),
     plant(
         "archive-not-held",

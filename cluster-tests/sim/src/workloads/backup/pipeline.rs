@@ -42,13 +42,15 @@ pub(super) async fn run(
 ) -> Result<()> {
     let mut consumer =
         cx.retry("subscribing", async || Ok(cx.client.consumer(INPUTS, GROUP).build().await?)).await?;
+    let mut last_ack = None;
     loop {
         is_wanted.wait_for(|is_wanted| *is_wanted).await?;
         let delivery = consumer.next().await.context("the consumer ended")??;
         let body = delivery.message.body.clone();
         if let Ok(offset) = cx.client.send(OUTPUTS, vec![Message::new(body.clone())]).await {
             ledger.borrow_mut().outputs.push((offset.get(), body));
-            drop(delivery.ack());
+            // A dropped ack is deferred, and would then rarely overtake the publish in a faulty cut.
+            last_ack.replace(delivery.ack());
         } else {
             drop(delivery.nack());
         }

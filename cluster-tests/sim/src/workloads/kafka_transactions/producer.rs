@@ -1,9 +1,9 @@
 //! A transactional producer that ends its transactions in every way, and finds out which of them have committed.
 
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use futures::future::{try_join, try_join_all};
+use futures::future::{TryFutureExt as _, try_join, try_join_all};
 use skein_cluster_tests::kafka::{self, Connection, ResponseError, Transactional};
 use tokio::time;
 
@@ -111,7 +111,12 @@ impl Producer {
         match if self.stage(transfer).await? { ending } else { Ending::Restart } {
             Ending::Commit => self.commit(transfer).await?,
             Ending::Abort => _ = self.end(false).await?,
-            Ending::Race => self.race(transfer).await?,
+            Ending::Race => {
+                let is_late = self.race(transfer).await?;
+                // The new protocol answers before the partitions know. A delayed request can begin a transaction.
+                let is_allowed = self.instance.bumps_epoch || self.retry_count() > retry_count;
+                ensure!(!is_late || is_allowed, "a record was accepted after its transaction had ended");
+            }
             Ending::Restart => self.needs_init = true,
             Ending::Abandon => {
                 time::sleep(Duration::from_millis(TIMEOUT_MS.into())).await;
@@ -159,22 +164,26 @@ impl Producer {
         Ok(())
     }
 
-    async fn race(&mut self, Transfer { number, partitions }: Transfer) -> Result<()> {
-        let instance = self.instance;
+    /// Returns whether a record was accepted that was sent after the abort had been answered.
+    async fn race(&mut self, Transfer { number, partitions }: Transfer) -> Result<bool> {
+        let (instance, is_aborted, is_late) = (self.instance, Cell::new(false), Cell::new(false));
         let writers = self.writers.iter_mut().filter(|writer| partitions.contains(&writer.index));
         let writes = writers.map(async |writer| {
             for _ in 0..RACING_MAX {
+                let was_aborted = is_aborted.get();
                 if !writer.write(instance, number).await? {
                     trace::count("Kafka records refused after an abort", 1);
                     break;
                 }
+                is_late.set(is_late.get() || was_aborted);
             }
             Ok(())
         });
-        try_join(send_end(&mut self.home, instance, false), try_join_all(writes)).await?;
+        let abort = send_end(&mut self.home, instance, false).map_ok(|next| is_aborted.set(next.is_some()));
+        try_join(abort, try_join_all(writes)).await?;
         // It is unknown which sequences were used.
         self.needs_init = true;
-        Ok(())
+        Ok(is_late.get())
     }
 
     /// Commits or aborts the transaction. Returns whether the coordinator accepted the request.
