@@ -85,6 +85,10 @@ class Outcome:
     early: set[int] = field(default_factory=set)
     # How many the operator has purged, or deleted with their queue.
     removed_count: int = 0
+    # How many were ready before the wait in which their queue expired, for each such wait.
+    expired_counts: list[int] = field(default_factory=list)
+    # Those whose own time to live ended while there was no dead-letter exchange, unless they were dead before.
+    expired_without_exchange: set[int] = field(default_factory=set)
 
 
 class Side:
@@ -99,6 +103,8 @@ class Side:
         self.held: list[int] = []
         self.outcome = Outcome()
         self.due_at: dict[int, float] = {}
+        self.expiring: set[int] = set()
+        self.count_before_wait: int | None = None
         self.arguments: dict[str, Any] = {}
         self.is_delayed, self.is_bound, self.has_dead_letters = False, True, True
 
@@ -142,6 +148,19 @@ class Side:
             with suppress(exceptions.NackError):
                 self.channel.basic_publish(self.name, "key", f"{number:05}", properties)
                 self.outcome.confirmed.add(number)
+                if expiration:
+                    self.expiring.add(number)
+
+    def wait(self) -> None:
+        self.drain(self.dead)
+        if not self.has_dead_letters:
+            self.outcome.expired_without_exchange |= self.expiring - self.outcome.dead
+        self.expiring, self.count_before_wait = set(), None
+        self.count_before_wait = self.channel.queue_declare(self.name, passive=True).method.message_count
+
+    def end_wait(self) -> None:
+        if self.count_before_wait is not None and self.api.send(f"GET queues/%2F/{self.name}", None, {})[0] == 404:
+            self.outcome.expired_counts.append(self.count_before_wait)
 
     def set_policy(self, definition: dict[str, Any]) -> None:
         body = {"pattern": f"^{self.name}$", "apply-to": "queues", "definition": definition}
@@ -230,11 +249,14 @@ def harm(theirs: Outcome, ours: Outcome) -> dict[str, list[int]]:
     # A message that a broker has refused is its publisher's to send again.
     confirmed = theirs.confirmed & ours.confirmed
     undelivered = (theirs.delivered & confirmed) - ours.delivered
-    lost = (theirs.dead & confirmed) - ours.dead - ours.delivered
+    # RabbitMQ expires a message only at the head of its queue, by when the dead-letter exchange may be back.
+    lost = (theirs.dead & confirmed) - ours.dead - ours.delivered - theirs.expired_without_exchange
+    surplus_count = ours.removed_count - theirs.removed_count
+    surplus_count += sum(our - their for our, their in zip(ours.expired_counts, theirs.expired_counts, strict=False))
     older = {number for number in ours.delivered - theirs.delivered if number < min(undelivered, default=0)}
     found = {
         "not delivered": undelivered if len(undelivered) > len(older) else set(),
-        "lost": lost if len(lost) > max(ours.removed_count - theirs.removed_count, 0) else set(),
+        "lost": lost if len(lost) > max(surplus_count, 0) else set(),
         "early": ours.early,
         # No limit is reached yet.
         "refused": set(range(FIRST_COUNT)) - ours.confirmed,
@@ -251,7 +273,7 @@ def compare(seed: int, ports: tuple[int, int], apis: tuple[Api, Api], has_delays
     began_at, is_in_time = time.monotonic(), True
     for step in steps + ending:
         is_in_time &= time.monotonic() - began_at < SPAN_MS / 1000 - 1
-        for side in sides if step[0] != "wait" else []:
+        for side in sides:
             side.take(step)
         # A delayed message may then live for another span.
         wait_s = WAIT_S + (SPAN_MS / 1000 if sides[0].is_delayed else 0)
@@ -260,6 +282,8 @@ def compare(seed: int, ports: tuple[int, int], apis: tuple[Api, Api], has_delays
             time.sleep(0.2)
             for side in sides:
                 side.receive()
+        for side in sides if step[0] == "wait" else []:
+            side.end_wait()
         began_at = time.monotonic() if step[0] in ("declare", "wait") else began_at
     for side in sides:
         side.close()

@@ -32,6 +32,8 @@ SKEIN_SETTINGS = "[kafka]\nauto_create_topics = false"
 SPAN_MS = 20_000
 WAIT_S = 26.0
 SETTLE_S = 1.5
+# Neither broker tells when it has compacted, so both get this much longer before compaction is turned off.
+COMPACT_S = 3.0
 AT_ONCE = 30
 KEY_COUNT = 6
 VALUE_BYTES = 200
@@ -193,6 +195,8 @@ def compare(seed: int, servers: tuple[str, str]) -> bool | None:
     steps, sides = list(draw(seed)), [Side(address, f"seed-{seed}") for address in servers]
     began_at, is_in_time = time.monotonic(), True
     for action, arguments in [*steps, ("finish", {})]:
+        if arguments.get("name") == "cleanup.policy" and "compact" not in arguments.get("value", ""):
+            time.sleep(COMPACT_S)
         for side in sides if action != "wait" else []:
             getattr(side, action)(**arguments)
         is_in_time &= time.monotonic() - began_at < SPAN_MS / 1000 - 1
