@@ -302,6 +302,8 @@ impl Guard {
         mut request: R,
         serve: impl FnOnce(R) -> F,
     ) -> Result<A, Error> {
+        // One Kafka request can make thousands of these calls, none of which waits.
+        tokio::task::consume_budget().await;
         let change = request.change();
         let mut is_audited = R::NEEDS_NO_LOGIN;
         if !R::NEEDS_NO_LOGIN {
