@@ -85,8 +85,8 @@ class Outcome:
     early: set[int] = field(default_factory=set)
     # How many the operator has purged, or deleted with their queue.
     removed_count: int = 0
-    # How many were ready before the wait in which their queue expired, for each such wait.
-    expired_counts: list[int] = field(default_factory=list)
+    # For each wait, how many went with their queue when it expired; None if it did not.
+    expired_counts: list[int | None] = field(default_factory=list)
     # Those whose own time to live ended while there was no dead-letter exchange, unless they were dead before.
     expired_without_exchange: set[int] = field(default_factory=set)
 
@@ -159,8 +159,11 @@ class Side:
         self.count_before_wait = self.channel.queue_declare(self.name, passive=True).method.message_count
 
     def end_wait(self) -> None:
+        count, dead_count = None, len(self.outcome.dead)
         if self.count_before_wait is not None and self.api.send(f"GET queues/%2F/{self.name}", None, {})[0] == 404:
-            self.outcome.expired_counts.append(self.count_before_wait)
+            self.drain(self.dead)
+            count = self.count_before_wait - (len(self.outcome.dead) - dead_count)
+        self.outcome.expired_counts.append(count)
 
     def set_policy(self, definition: dict[str, Any]) -> None:
         body = {"pattern": f"^{self.name}$", "apply-to": "queues", "definition": definition}
@@ -251,12 +254,13 @@ def harm(theirs: Outcome, ours: Outcome) -> dict[str, list[int]]:
     undelivered = (theirs.delivered & confirmed) - ours.delivered
     # RabbitMQ expires a message only at the head of its queue, by when the dead-letter exchange may be back.
     lost = (theirs.dead & confirmed) - ours.dead - ours.delivered - theirs.expired_without_exchange
-    surplus_count = ours.removed_count - theirs.removed_count
-    surplus_count += sum(our - their for our, their in zip(ours.expired_counts, theirs.expired_counts, strict=False))
+    surplus_count = max(ours.removed_count - theirs.removed_count, 0)
+    for our, their in zip(ours.expired_counts, theirs.expired_counts, strict=True):
+        surplus_count += 0 if our is None or their is None else max(our - their, 0)
     older = {number for number in ours.delivered - theirs.delivered if number < min(undelivered, default=0)}
     found = {
         "not delivered": undelivered if len(undelivered) > len(older) else set(),
-        "lost": lost if len(lost) > max(surplus_count, 0) else set(),
+        "lost": lost if len(lost) > surplus_count else set(),
         "early": ours.early,
         # No limit is reached yet.
         "refused": set(range(FIRST_COUNT)) - ours.confirmed,
