@@ -40,6 +40,10 @@ pub(crate) async fn collect(history: &History, config: &ArchiveConfig, now_ms: u
         None => kept,
     };
     let needed = kept.oldest_needed();
+    // A longer window, or a clock that went back, reaches cuts whose manifests are deleted already.
+    if needed < history.first {
+        return Ok(());
+    }
     let oldest = history.first_where(|cut| cut.oldest_needed() >= needed).await?;
     let may_be_void = !oldest.is_whole() && oldest.cluster_id != kept.cluster_id;
     let oldest = if oldest.number < kept.number && !may_be_void { oldest } else { kept };
@@ -87,4 +91,52 @@ async fn delete_before(store: &Store, folder: &str, cut: u64, used: &BTreeSet<St
     let unused: Vec<_> =
         listed.filter(|(of, name)| *of < cut && !used.contains(name)).map(|(_, name)| name).collect();
     store.delete(&unused).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, time::Duration};
+
+    use skein_node_config::ArchiveLocation;
+    use skein_node_env::Env;
+
+    use super::*;
+    use crate::format::{Cut, ShardCut, WholeCuts};
+
+    /// Writes a cut for each of ten seconds. The base of each was begun in the cut before.
+    async fn write_cuts(store: &Store) -> Result<()> {
+        for number in 1..=10 {
+            let mut writer = store.writer(&format::shard_folder(0), number - 1, 1_024);
+            let name = writer.push(Manifest::default()).await?.to_owned();
+            writer.finish().await?;
+            let base = Some(ManifestRef { name, cut: number - 1, ..ManifestRef::default() });
+            let shards = [(0, ShardCut { newest: base.clone(), base, ..ShardCut::default() })].into();
+            let whole = Some(WholeCuts { first: 1, last: number, ..WholeCuts::default() });
+            store
+                .write_cut(&Cut { number, time_ms: 1_000 * number, shards, whole, ..Cut::default() })
+                .await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_window_can_be_made_longer_and_shorter() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let mut config = ArchiveConfig {
+            location: ArchiveLocation::Folder(dir.path().to_owned()),
+            key_file: dir.path().join("key"),
+            window: Duration::ZERO,
+            interval: Duration::from_secs(1),
+            standby: None,
+        };
+        fs::write(&config.key_file, "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=")?;
+        let store = Store::open(&Env::real(), &config).await?;
+        write_cuts(&store).await?;
+        for (window_s, oldest) in [(4, 6), (3_600, 6), (2, 8)] {
+            config.window = Duration::from_secs(window_s);
+            collect(&History::open(store.clone()).await?, &config, 10_000).await?;
+            assert_eq!(History::open(store.clone()).await?.oldest.number, oldest, "with {window_s} s");
+        }
+        Ok(())
+    }
 }

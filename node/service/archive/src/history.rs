@@ -25,6 +25,8 @@ pub struct History {
     pub(crate) store: Store,
     /// The cuts that exist, in order. The first ones only supply tails to later ones.
     pub(crate) numbers: Vec<u64>,
+    /// The cuts before this one have been collected.
+    pub(crate) first: u64,
     /// The oldest cut of which nothing has been collected.
     pub oldest: Cut,
     /// The newest cut that can be read.
@@ -50,7 +52,7 @@ impl History {
         let first = numbers.windows(2).find(|pair| pair[0] + 1 == pair[1]).map(|pair| &pair[0]);
         let first = *first.or(numbers.first()).context("there is no archive at archive.url")?;
         let newest = first_readable(&store, numbers.iter().rev()).await?;
-        let mut history = Self { store, numbers, oldest: newest.clone(), newest };
+        let mut history = Self { store, numbers, first, oldest: newest.clone(), newest };
         history.oldest = history.first_where(|cut| cut.oldest_needed() >= first).await?;
         Ok(history)
     }

@@ -36,7 +36,7 @@ struct Tally {
 
 /// Fails only if the bucket does.
 pub async fn verify(history: &History) -> Result<Verification> {
-    let History { store, numbers, oldest, newest } = history;
+    let History { store, numbers, oldest, newest, .. } = history;
     let (mut tally, mut manifests, mut objects) = (Tally::default(), BTreeMap::new(), BTreeMap::new());
     let needed = oldest.oldest_needed()..=numbers.last().copied().unwrap_or(newest.number);
     let mut cuts =
