@@ -62,6 +62,9 @@ async fn a_topic_that_is_created_again_has_a_higher_epoch_and_lets_producers_go_
     kafka::create_topic(&cluster, "other", 1, &[]).await?;
     kafka::create_topic(&cluster, TOPIC, 1, &[]).await?;
     let mut at = kafka::leader(&cluster, TOPIC, 0).await?.1;
+    // The batch before this one is still on its way to the leader of the deleted topic.
+    let overtaking = produce(&mut at, idle, 20).await?;
+    ensure!(overtaking.0 == ResponseError::NotLeaderOrFollower.code(), "{overtaking:?}");
     let stored = produce(&mut at, idle, 10).await?;
     ensure!(stored == (0, 0), "{stored:?}");
     let new_epoch = metadata(&mut at, TOPIC).await?.partitions[0].leader_epoch;
@@ -146,6 +149,7 @@ async fn clients_that_run_through_a_restore_see_nothing_or_everything_and_go_on(
     let new_epoch = metadata(&mut at, TOPIC).await?.partitions[0].leader_epoch;
     ensure!(new_epoch > epoch, "the epoch went from {epoch} to {new_epoch}");
     ensure!(produce(&mut at, behind, 0).await? == (0, 0), "a resent batch is stored again");
+    ensure!(produce(&mut at, ahead, 50).await?.0 == ResponseError::NotLeaderOrFollower.code());
     let stored = produce(&mut at, ahead, 50).await?;
     ensure!(stored == (0, 20), "a producer that went on after the backup gets {stored:?}");
     ensure!(produce(&mut at, ahead, 70).await?.0 == ResponseError::OutOfOrderSequenceNumber.code());

@@ -272,13 +272,12 @@ impl Leaders {
         self.changes.subscribe()
     }
 
-    /// Feeds [`Self::changes`] for as long as the node runs. Calls `observe` at once, and after each change.
-    pub(crate) async fn watch(&self, observe: impl Fn()) {
+    /// Feeds [`Self::changes`] for as long as the node runs.
+    pub(crate) async fn watch(&self) {
         let (mut leaders, mut health) =
             (self.handles.groups.leader_changes(), self.handles.sightings.clone());
         loop {
             self.note_addresses();
-            observe();
             tokio::select! {
                 Ok(()) = leaders.changed() => {}
                 Ok(()) = health.changed() => {}

@@ -137,15 +137,8 @@ pub fn assemble(guard: &Arc<Guard>, deps: &KafkaDeps<'_>) -> (Arc<KafkaService>,
     let producing = Arc::new(ProduceService::new(&shared, &partitions, &followers, &transactions, &inflater));
     let offsets = Arc::new(PartitionOffsets::new(&shared, &partitions, &inflater));
 
-    let unguarded = UnguardedCalls::new(
-        &shared,
-        &coordinators,
-        &lags,
-        &share_groups,
-        &producer_ids,
-        &producing,
-        &offsets,
-    );
+    let unguarded =
+        UnguardedCalls::new(&shared, &coordinators, &lags, &share_groups, &producer_ids, &offsets);
     let service = KafkaService {
         admin: Administration::new(&shared),
         users: KafkaUsers::new(guard, access),

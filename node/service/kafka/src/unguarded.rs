@@ -26,7 +26,7 @@ use crate::{
     cluster::Leaders,
     groups::{Coordinators, GroupLags, ShareGroups},
     producer_ids::ProducerIds,
-    records::{PartitionOffsets, ProduceService},
+    records::PartitionOffsets,
     shared::SharedParts,
 };
 
@@ -41,7 +41,6 @@ pub struct UnguardedCalls {
     lags: Arc<GroupLags>,
     share_groups: Arc<ShareGroups>,
     producer_ids: Arc<ProducerIds>,
-    producing: Arc<ProduceService>,
     offsets: Arc<PartitionOffsets>,
 }
 
@@ -52,7 +51,6 @@ impl UnguardedCalls {
         lags: &Arc<GroupLags>,
         share_groups: &Arc<ShareGroups>,
         producer_ids: &Arc<ProducerIds>,
-        producing: &Arc<ProduceService>,
         offsets: &Arc<PartitionOffsets>,
     ) -> Self {
         Self {
@@ -64,7 +62,6 @@ impl UnguardedCalls {
             lags: Arc::clone(lags),
             share_groups: Arc::clone(share_groups),
             producer_ids: Arc::clone(producer_ids),
-            producing: Arc::clone(producing),
             offsets: Arc::clone(offsets),
         }
     }
@@ -75,7 +72,7 @@ impl UnguardedCalls {
         let defaults =
             SettingsReconciler::new(&self.handles, Box::new(DefaultsRule(Arc::clone(&self.handles))));
         tokio::join!(
-            self.leaders.watch(|| self.producing.note_terms()),
+            self.leaders.watch(),
             self.coordinators.run(),
             self.producer_ids.keep_stock(),
             defaults.run()

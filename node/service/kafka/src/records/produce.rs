@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
 use skein_node_core::broker::{Command, Outcome, Queue, QueueChange, Ticket};
-use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_env::tasks::boxed;
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_node_service_base::{
     NodeHandles, RequestContext, errors,
@@ -169,15 +169,6 @@ impl ProduceService {
         self.quotas.pause(context, throttle).await;
     }
 
-    /// Call it whenever a shard's leader may have changed.
-    pub(crate) fn note_terms(&self) {
-        let next_queue = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.next_queue());
-        for group in self.handles.groups.iter() {
-            let term = group.leadership().current().term;
-            self.resumptions.note_term(group.shard(), term, next_queue);
-        }
-    }
-
     async fn propose_records(
         &self,
         local: LocalPartition<'_>,
@@ -235,7 +226,7 @@ impl ProduceService {
         batch: SequencedBatch,
     ) -> Result<(), PartitionError> {
         let (resumptions, queue) = (&self.resumptions, &local.queue);
-        if !resumptions.is_oldest(key, batch, (queue.shard, local.term), queue.id) {
+        if !resumptions.is_resent(key, batch) {
             resumptions.note_refusal(key, batch);
             return Ok(());
         }

@@ -2,8 +2,9 @@
 //! was created again or restored, or has lost entries.
 //!
 //! Kafka always allows that. But the batch may also have overtaken an earlier one that was refused, which its client
-//! would then take for stored, or could never store. Such a batch gets an error that clients retry. They resend their
-//! oldest batch first, so a resent batch is allowed.
+//! would then take for stored, or could never store. This node cannot rule that out: the earlier batch may have gone to
+//! a former leader, or to the leader of a deleted topic of the same name. So the batch gets an error that clients
+//! retry. They resend their oldest batch first, so a resent batch is allowed.
 
 use std::{
     collections::BTreeMap,
@@ -13,16 +14,15 @@ use std::{
 use bytes::Buf as _;
 use skein_node_core::broker::RecordProducer;
 use skein_node_env::lock::Mutex;
-use skein_proto::ids::{QueueId, ShardId};
 
 use crate::records::PartitionKey;
 
 /// The most refused batches that are remembered, in about 2 MiB. Each is needed only for one backoff of its client.
 const REFUSALS_MAX: usize = 65_536;
 
-/// Where the head of a batch has its producer's id, epoch and sequence and its number of records, and their size.
+/// Where the head of a batch has its producer's id, epoch and sequence, and their size.
 const PRODUCER_POSITION: usize = 43;
-const PRODUCER_BYTES: usize = 18;
+const PRODUCER_BYTES: usize = 14;
 
 /// The byte and the bit of its attributes that mark a batch as part of a transaction.
 const TRANSACTIONAL_POSITION: usize = 22;
@@ -35,20 +35,14 @@ const SEQUENCE_MASK: u32 = (1 << 31) - 1;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SequencedBatch {
     pub(super) producer: RecordProducer,
-    count: u32,
     pub(super) is_transactional: bool,
 }
 
 /// One node's record of batches that may have been overtaken.
 #[derive(Default)]
-pub(super) struct Resumptions(Mutex<ResumptionState>);
-
-#[derive(Default)]
-struct ResumptionState {
-    /// The first sequence and the count of the last refused batch, by a hash of its producer and partition.
-    refusals: BTreeMap<u64, (u32, u32)>,
-    /// The term of each shard, and the first queue that was created in it. Older queues have had another leader.
-    terms: BTreeMap<ShardId, (u64, QueueId)>,
+pub(super) struct Resumptions {
+    /// The first sequence of the last refused batch, by a hash of its producer and partition.
+    refusals: Mutex<BTreeMap<u64, u32>>,
 }
 
 impl SequencedBatch {
@@ -61,7 +55,7 @@ impl SequencedBatch {
             first_sequence: fields.get_i32().try_into().ok()?,
         };
         let is_transactional = batch[TRANSACTIONAL_POSITION] & TRANSACTIONAL_BIT != 0;
-        Some(Self { producer, count: fields.get_u32(), is_transactional })
+        Some(Self { producer, is_transactional })
     }
 
     fn hash_with(self, key: &PartitionKey<'_>) -> u64 {
@@ -72,41 +66,20 @@ impl SequencedBatch {
 }
 
 impl Resumptions {
-    /// Notes a shard's term, and the id that the catalog gives to the next queue.
-    pub(super) fn note_term(&self, shard: ShardId, term: u64, next_queue: QueueId) {
-        let mut state = self.0.lock();
-        if state.terms.get(&shard).is_none_or(|(known, _)| *known != term) {
-            state.terms.insert(shard, (term, next_queue));
-        }
-    }
-
     /// Notes a batch that is not stored, or not unless an earlier one is.
     pub(super) fn note_refusal(&self, key: &PartitionKey<'_>, batch: SequencedBatch) {
-        let mut state = self.0.lock();
-        if state.refusals.len() >= REFUSALS_MAX {
-            state.refusals.clear();
+        let mut refusals = self.refusals.lock();
+        if refusals.len() >= REFUSALS_MAX {
+            refusals.clear();
         }
-        state.refusals.insert(batch.hash_with(key), (batch.producer.first_sequence, batch.count));
+        refusals.insert(batch.hash_with(key), batch.producer.first_sequence);
     }
 
-    /// Whether the producer has no earlier batch on its way to this queue, whose shard this node leads in `term`.
-    pub(super) fn is_oldest(
-        &self,
-        key: &PartitionKey<'_>,
-        batch: SequencedBatch,
-        (shard, term): (ShardId, u64),
-        queue: QueueId,
-    ) -> bool {
-        let (state, sequence) = (self.0.lock(), batch.producer.first_sequence);
-        match state.refusals.get(&batch.hash_with(key)) {
-            Some(&(first, count)) if sequence == first.wrapping_add(count) & SEQUENCE_MASK => false,
-            Some(&(first, _)) if first.wrapping_sub(sequence) & SEQUENCE_MASK <= SEQUENCE_MASK / 2 => true,
-            // Java sends to a new leader while the old one still has an earlier batch.
-            _ => state
-                .terms
-                .get(&shard)
-                .is_some_and(|&(known, first_queue)| known == term && queue >= first_queue),
-        }
+    /// Whether this node has refused this batch or a later one of its producer.
+    pub(super) fn is_resent(&self, key: &PartitionKey<'_>, batch: SequencedBatch) -> bool {
+        self.refusals.lock().get(&batch.hash_with(key)).is_some_and(|refused| {
+            refused.wrapping_sub(batch.producer.first_sequence) & SEQUENCE_MASK <= SEQUENCE_MASK / 2
+        })
     }
 }
 
@@ -117,41 +90,24 @@ mod tests {
 
     const KEY: PartitionKey<'static> =
         PartitionKey { topic: TopicKey::Name("orders"), index: 0, leader_epoch: -1 };
-    const SHARD: ShardId = ShardId::new(1);
 
     const fn batch(first_sequence: u32) -> SequencedBatch {
         SequencedBatch {
             producer: RecordProducer { id: 7, epoch: 0, first_sequence },
-            count: 2,
             is_transactional: false,
         }
     }
 
     #[test]
-    fn a_batch_behind_a_refused_one_waits_for_it_also_where_sequences_wrap() {
+    fn only_batches_up_to_the_last_refused_one_count_as_resent_also_where_sequences_wrap() {
         for first in [10, SEQUENCE_MASK - 1] {
             let (resumptions, next) = (Resumptions::default(), (first + 2) & SEQUENCE_MASK);
-            let is_oldest =
-                |sequence| resumptions.is_oldest(&KEY, batch(sequence), (SHARD, 3), QueueId::new(5));
-            resumptions.note_term(SHARD, 3, QueueId::new(5));
-            assert!(is_oldest(next));
+            let is_resent = |sequence| resumptions.is_resent(&KEY, batch(sequence));
+            assert!(!is_resent(first));
             resumptions.note_refusal(&KEY, batch(first));
-            assert!(!is_oldest(next));
+            assert!(is_resent(first) && !is_resent(next));
             resumptions.note_refusal(&KEY, batch(next));
-            assert!(!is_oldest(next + 2) && is_oldest(first));
+            assert!(is_resent(first) && !is_resent(next + 2));
         }
-    }
-
-    #[test]
-    fn a_queue_that_had_another_leader_takes_only_a_resent_batch() {
-        let resumptions = Resumptions::default();
-        let is_oldest = |queue| resumptions.is_oldest(&KEY, batch(10), (SHARD, 4), QueueId::new(queue));
-        resumptions.note_term(SHARD, 3, QueueId::new(5));
-        assert!(!is_oldest(6), "the term is not known yet");
-        resumptions.note_term(SHARD, 4, QueueId::new(6));
-        resumptions.note_term(SHARD, 4, QueueId::new(7));
-        assert!(is_oldest(6) && !is_oldest(5));
-        resumptions.note_refusal(&KEY, batch(10));
-        assert!(is_oldest(5));
     }
 }
