@@ -72,9 +72,9 @@ impl Client {
     /// When the user exists, its name or password is invalid, or the caller is no administrator.
     pub async fn create_user(&self, user: NewUser) -> Result<User, Error> {
         let request = broker::CreateUserRequest::from(user);
-        let answer = self.access(Repeat::IfNotDone, request, |mut to, request| async move {
-            to.create_user(request).await
-        });
+        let repeat = Repeat::HashesPassword { is_idempotent: false };
+        let answer =
+            self.access(repeat, request, |mut to, request| async move { to.create_user(request).await });
         Ok(answer.await?.user.unwrap_or_default().into())
     }
 
@@ -152,7 +152,8 @@ impl Client {
             password: on_wire(password)?,
             imported_hash: None,
         };
-        self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
+        let repeat = Repeat::HashesPassword { is_idempotent: true };
+        self.access(repeat, request, |mut to, request| async move { to.set_password(request).await })
             .await
             .map(drop)
     }
@@ -163,7 +164,7 @@ impl Client {
     /// Like [`Self::set_password`], or when the cluster is below feature level 10 or has a node of an older version.
     pub async fn rotate_password(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
         let request = broker::RotatePasswordRequest { user: user.to_owned(), password: on_wire(password)? };
-        let answer = self.call(Repeat::Always, None, |channel| {
+        let answer = self.call(Repeat::HashesPassword { is_idempotent: true }, None, |channel| {
             let request = request.clone();
             async move { PasswordsClient::new(channel).rotate_password(request).await }
         });
@@ -190,7 +191,8 @@ impl Client {
             password: String::new(),
             imported_hash: Some(hash),
         };
-        self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
+        let repeat = Repeat::HashesPassword { is_idempotent: true };
+        self.access(repeat, request, |mut to, request| async move { to.set_password(request).await })
             .await
             .map(drop)
     }

@@ -68,6 +68,9 @@ pub(crate) enum Repeat {
     IfNotDoneOrBroken,
     /// Only if it certainly did not happen.
     IfNotDone,
+    /// Like `Always` or `IfNotDone`, but a live node gets the whole request timeout. A busy one needs seconds to
+    /// hash a password, and a second attempt may no longer be able to log in.
+    HashesPassword { is_idempotent: bool },
 }
 
 /// Why one attempt of a call has failed.
@@ -253,7 +256,7 @@ impl Client {
             let route = router.route_call(shard, turn).await;
             let answer = Box::pin(call(route.channel.clone()));
             let Failure { cause, is_route_broken } =
-                match self.attempt(extra, repeat, shard, &route, answer).await {
+                match self.attempt(extra, deadline, repeat, shard, &route, answer).await {
                     Ok(answer) => {
                         router.note_accepted();
                         return Ok((answer.into_inner(), route));
@@ -272,8 +275,12 @@ impl Client {
                 None if cause.is_retryable() => router.turn_after(&route, &cause, backoff.attempt()),
                 _ => turn + 1,
             };
-            let may_repeat =
-                not_done || is_route_broken || matches!(repeat, Repeat::Always | Repeat::Sequenced);
+            let may_repeat = not_done
+                || is_route_broken
+                || matches!(
+                    repeat,
+                    Repeat::Always | Repeat::Sequenced | Repeat::HashesPassword { is_idempotent: true }
+                );
             let telling = cause.clone().or_rather(told);
             if !may_repeat || !telling.is_retryable() || Instant::now() + delay >= deadline {
                 return Err(match unknown {
@@ -296,6 +303,7 @@ impl Client {
     async fn attempt<T>(
         &self,
         extra: Duration,
+        deadline: Instant,
         repeat: Repeat,
         shard: Option<ShardId>,
         route: &Route,
@@ -303,16 +311,23 @@ impl Client {
     ) -> Result<T, Failure> {
         let router = self.router();
         let failed = |cause| Failure { cause, is_route_broken: false };
-        let may_leave = !matches!(repeat, Repeat::Always | Repeat::IfNotDone);
+        let may_leave = matches!(repeat, Repeat::Reads | Repeat::Sequenced | Repeat::IfNotDoneOrBroken);
+        let is_final = matches!(repeat, Repeat::IfNotDone | Repeat::HashesPassword { is_idempotent: false });
         if !may_leave {
             Box::pin(route.verify(router, shard)).await.map_err(failed)?;
         }
+        let timed_out = async {
+            time::sleep(self.attempt_timeout() + extra).await;
+            if let Repeat::HashesPassword { .. } = repeat {
+                let _ = Box::pin(time::timeout_at(deadline, route.dead(router))).await;
+            }
+        };
         tokio::select! {
             biased;
             answer = answer => answer.map_err(|status| failed(Cause::of_node(&route.address, &status))),
-            () = time::sleep(self.attempt_timeout() + extra) => Err(failed(Cause::no_answer(&route.address))),
+            () = timed_out => Err(failed(Cause::no_answer(&route.address))),
             cause = route.broken(router, shard), if may_leave => Err(Failure { cause, is_route_broken: true }),
-            cause = route.dead(router), if repeat == Repeat::IfNotDone => Err(failed(cause)),
+            cause = route.dead(router), if is_final => Err(failed(cause)),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use skein_client::{Client, NewUser, Quota, Role, Secret};
+use skein_client::{Client, Error, NewUser, Quota, Role, Secret};
 
 pub(crate) use self::jwt::JwtCommand;
 use self::view::{token_value, user_table, user_text, user_value};
@@ -197,9 +197,12 @@ async fn create(
         jwt::require_level(client).await?;
     }
     let password = source.read(name)?;
-    client.create_user(password.iter().cloned().fold(user, NewUser::password)).await?;
-    // A generated password is printed even if the subjects are refused.
+    let created = client.create_user(password.iter().cloned().fold(user, NewUser::password)).await;
     let generated = password.filter(|_| source.generate).map(|password| ("password", password));
+    if let Err(error) = created {
+        return report_failure(error, name, generated, output);
+    }
+    // A generated password is printed even if the subjects are refused.
     let reported =
         report(json!({ "user": name, "created": true }), &format!("created user {name}"), generated, output);
     if !jwt_subjects.is_empty()
@@ -226,13 +229,31 @@ async fn set_password(
     };
     let password = source.read(&name)?;
     let exposed = password.as_ref().map(Secret::expose);
-    match keeps_connections {
-        true => client.rotate_password(&name, exposed).await?,
-        false => client.set_password(&name, exposed).await?,
-    }
+    let changed = match keeps_connections {
+        true => client.rotate_password(&name, exposed).await,
+        false => client.set_password(&name, exposed).await,
+    };
     let value = json!({ "user": name, "has_password": password.is_some() });
     let done = format!("{} the password of {name}", if password.is_some() { "changed" } else { "removed" });
-    report(value, &done, password.filter(|_| source.generate).map(|password| ("password", password)), output)
+    let generated = password.filter(|_| source.generate).map(|password| ("password", password));
+    match changed {
+        Ok(()) => report(value, &done, generated, output),
+        Err(error) => report_failure(error, &name, generated, output),
+    }
+}
+
+/// Returns the error, after printing a generated password that may have taken effect: nobody else knows it.
+fn report_failure(
+    error: Error,
+    name: &str,
+    generated: Option<(&str, Secret)>,
+    output: &Output,
+) -> anyhow::Result<()> {
+    // A rotation takes two entries, and a transient refusal may be that of the second.
+    if generated.is_some() && (matches!(error, Error::OutcomeUnknown(_)) || error.is_retryable()) {
+        report(json!({ "user": name }), &format!("{name} may have the new password"), generated, output)?;
+    }
+    Err(error.into())
 }
 
 /// Reports what was done. A new secret is alone on stdout, so that a script can take it from there.

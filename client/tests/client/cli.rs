@@ -51,6 +51,16 @@ async fn queues_and_groups() {
 }
 
 #[tokio::test]
+async fn a_generated_password_is_sent_once_and_printed_if_no_answer_comes() {
+    let cluster = Cluster::start().await;
+    let args = ["user", "set-password", "ann", "--generate", "--keep-connections"];
+    let output = skein_with_input(&cluster, &args, "").await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("ann may have the new password"), "{stderr}");
+    assert_eq!(cluster.shared.state().passwords, [String::from_utf8_lossy(&output.stdout).trim()]);
+}
+
+#[tokio::test]
 async fn the_status_says_which_leaders_are_yet_to_move() {
     let cluster = Cluster::start().await;
     let remarks = async || {

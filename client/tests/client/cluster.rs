@@ -10,7 +10,7 @@ use futures::{Stream, StreamExt};
 use skein_client::Client;
 use skein_proto::{
     CLUSTER_ID_METADATA, REASON_TRAILER,
-    broker::{self, Reason, cluster_server, queues_server, topics_server},
+    broker::{self, Reason, cluster_server, passwords_server, queues_server, topics_server},
     limits,
     schema::node::{self, broker_server},
 };
@@ -69,6 +69,8 @@ pub(crate) struct State {
     pub(crate) seek_refusals: Vec<Status>,
     /// How many of the next unary calls fail with UNAVAILABLE after they were carried out.
     pub(crate) answers_lost: u32,
+    /// The passwords that calls have set. Those calls are never answered.
+    pub(crate) passwords: Vec<String>,
     /// The clusters that calls have named; `None` for a call that named none. Leaves out the service `Cluster`.
     pub(crate) named_clusters: BTreeSet<Option<String>>,
 }
@@ -257,8 +259,20 @@ async fn serve(node: Node, listener: std::net::TcpListener) {
         .add_service(InterceptedService::new(broker, note.clone()))
         .add_service(queues_server::QueuesServer::with_interceptor(node.clone(), note.clone()))
         .add_service(topics_server::TopicsServer::with_interceptor(node.clone(), note))
+        .add_service(passwords_server::PasswordsServer::new(node.clone()))
         .add_service(cluster_server::ClusterServer::new(node));
     server.serve_with_incoming(incoming).await.unwrap();
+}
+
+#[tonic::async_trait]
+impl passwords_server::Passwords for Node {
+    async fn rotate_password(
+        &self,
+        request: Request<broker::RotatePasswordRequest>,
+    ) -> Result<Response<broker::RotatePasswordResponse>, Status> {
+        self.shared.state().passwords.push(request.into_inner().password);
+        std::future::pending().await
+    }
 }
 
 pub(crate) fn status(code: Code, reason: Reason, sentence: &str) -> Status {

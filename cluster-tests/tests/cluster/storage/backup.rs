@@ -91,7 +91,9 @@ impl Shell {
         }
         let output = time::timeout(LIMIT, shell.output()).await.with_context(|| format!("`{script}`"))??;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "`{script}` says: {said}\n{}", cluster.log_tails());
+        // The summary of a test run has only the first lines.
+        let last = said.lines().last().unwrap_or_default();
+        ensure!(output.status.success(), "{last}\n`{script}` says: {said}\n{}", cluster.log_tails());
         Ok(String::from_utf8(output.stdout)?)
     }
 
