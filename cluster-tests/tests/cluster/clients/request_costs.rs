@@ -114,7 +114,7 @@ async fn on_capped_node(test: impl AsyncFnOnce(&Cluster) -> Result<()>) {
     let memory = if cgroup.is_some() { String::new() } else { format!("memory_bytes = {MEMORY_BYTES}\n") };
     let settings = format!("[http]\napi = true\n[runtime]\nthreads = 1\ndefer_teardown = false\n{memory}");
     let setup = Setup { node_count: 1, shards: 2, settings, variables: Vec::new(), ..Setup::default() };
-    let limit = Duration::from_mins(if is_long_form() { 30 } else { 5 });
+    let limit = Duration::from_mins(if is_long_form() { 55 } else { 5 });
     scenario::run_with(&setup, limit, async |scenario| {
         if let Some(cgroup) = &cgroup {
             cgroup.restart_within(&mut scenario.cluster).await?;

@@ -50,10 +50,11 @@ async fn the_books_balance_after_a_site_is_destroyed_and_after_the_way_back() ->
     let (site, server) = (Site::with_bucket(minio.address)?, minio.start().await?);
     let (mut east, mut west) = (site.start(3, LONG_WINDOW).await?, prepare(3, 2).await?);
     follow(&site, &mut west, "west").await?;
+    // This hashes passwords, so it comes before the workload, which takes all processor time.
+    let state = fill(&site, &east).await?;
     let client = Client::connect([west.addresses(), east.addresses()].concat()).await?;
     let mut bank = Box::pin(TransactionWorkload::start(client, &[])).await?;
     bank.add_protocols(&east)?;
-    let state = fill(&site, &east).await?;
     let kept = bank.wait_progress(LIMIT).await?;
     site.wait_archived(&east).await?;
 
