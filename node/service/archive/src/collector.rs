@@ -120,6 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "the test uses a real folder")]
     async fn a_window_can_be_made_longer_and_shorter() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let mut config = ArchiveConfig {
