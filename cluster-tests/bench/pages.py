@@ -8,6 +8,7 @@ from itertools import groupby
 from pathlib import Path
 
 import chart
+import releases
 from loads import ALL_TOOL_LOADS, LOADS, README_LOADS, SOLOS, SYSTEMS, TOOL_LOADS, Metric, ToolLoad
 from results import (
     CLUSTER_ROWS,
@@ -94,6 +95,7 @@ def sections(results: Results) -> dict[str, str]:
         "cpu": "\n\n".join([load_table(results, "cpu"), *counter_tables(results)]),
         "latency": load_table(results, "p50", "p99"),
         "cluster": "\n\n".join([cluster_table(results), *idle_tables(results)]),
+        "release": releases.published_table(results),
     }
 
 

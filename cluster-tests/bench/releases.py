@@ -1,11 +1,31 @@
-"""Compares this tree with the latest release, and two threads with one. These tables are printed, not published."""
+"""Compares this tree with the latest release, and two threads with one."""
 
 from loads import ALL_TOOL_LOADS, LOADS, OLD, SOLOS, SYSTEMS, TOPIC_400, TOPIC_4000, Load, Metric, ToolLoad
-from results import CLUSTER_ROWS, COUNTERS, IDLE_ROWS, Figure, Results, Row, figure, quotient, quotients
+from results import CLUSTER_ROWS, COUNTERS, FAULT_ROWS, IDLE_ROWS, Figure, Results, Row, figure, quotient, quotients
 from wording import amount, number, table, title
+
+PUBLISHED_METRICS: dict[str, tuple[Metric, ...]] = {
+    "many": ("per-entry", "cpu"),
+    "slow": ("entries",),
+    "paced-many": ("cpu", "p50"),
+    "spaced": ("cpu", "p50"),
+    "single": ("p50",),
+}
+
+
+def published_table(results: Results) -> str:
+    if "old" not in results["systems"]:
+        return "The previous release was not measured."
+    rows = [Row(load.key, load.title, metric) for load in LOADS for metric in PUBLISHED_METRICS.get(load.key, ())]
+    lines = []
+    for row in (*rows, *IDLE_ROWS, *FAULT_ROWS):
+        old, new = figure(results, "old", row), figure(results, "skein", row)
+        lines.append([title(row), amount(old, row.metric), amount(new, row.metric), ratio(new, old)])
+    return table(["", "Previous release", "This release", "This ÷ previous"], lines)
 
 
 def tables(results: Results) -> list[str]:
+    """Returns the full comparisons, for the terminal."""
     measured = set(results["systems"])
     found = [earlier_release(results, system) for system, old in OLD.items() if {system, old} <= measured]
     for name, (one, two) in (("now", list(SOLOS)), (results["release"], [OLD[system] for system in SOLOS])):

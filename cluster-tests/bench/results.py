@@ -182,12 +182,20 @@ def compared(results: Results) -> list[Row]:
     return [row for row in HEADLINES if any(figure(results, peer, row).values for peer in peers)]
 
 
+def keeps_up(results: Results, system: str, row: Row) -> bool:
+    """Returns whether the row is the rate of a paced load, and the system reaches it. A peer exceeds that rate only
+    while it catches up on a backlog."""
+    fixed = next((load.rate for load in LOADS if load.key == row.key and row.metric == "rate"), 0)
+    # The margin is for messages in flight when the span ends.
+    return fixed > 0 and (figure(results, system, row).median or 0) >= 0.99 * fixed
+
+
 def losses(results: Results, rows: list[Row]) -> Iterator[Loss]:
     for row in rows:
-        # Where the load sets the rate, systems that keep up differ only by where the span ends.
-        is_set = row.metric == "rate" and any(load.key == row.key and load.rate for load in LOADS)
         for ours, theirs in pairs(results):
+            if keeps_up(results, ours, row):
+                continue
             ratio = advantage(results, ours, theirs, row)
             only_we_failed = figure(results, ours, row).has_failed and figure(results, theirs, row).values
-            if only_we_failed if ratio is None else ratio < (0.99 if is_set else 1):
+            if only_we_failed if ratio is None else ratio < 1:
                 yield Loss(row, ours, theirs, ratio)

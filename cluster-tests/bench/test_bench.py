@@ -18,7 +18,7 @@ import releases
 import schedule
 import vanishing
 from generator import Generator
-from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, amend, losses
+from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, Row, amend, losses
 
 ROOT = Path(__file__).parents[2]
 
@@ -92,6 +92,27 @@ def test_every_loss_is_listed_however_narrow(results):
         "- Pipelined, 1 KiB: 0.99× vs Kafka, no fsync.",
     ]
     assert "- Pipelined, 1 KiB: CPU per message: 0.25× vs Kafka, no fsync." in pages.sections(results)["losses"]
+
+
+@pytest.mark.parametrize(
+    ("ours", "peer_rate", "ratios"),
+    [
+        (report(990), 1_030, []),
+        (report(989), 990, [989 / 990]),
+        ({"missing": FAILED}, 1_000, [None]),
+    ],
+)
+def test_a_paced_rate_is_lost_only_by_falling_behind(results, ours, peer_rate, ratios):
+    results["systems"]["skein"]["reports"]["paced"] = [report(1_000)]
+    results["systems"]["skein-kafka"] = {"reports": {"paced": [ours]}}
+    results["systems"]["kafka"]["reports"]["paced"] = [report(peer_rate)]
+    assert [loss.ratio for loss in losses(results, [Row("paced", "", "rate")])] == ratios
+
+
+def test_keeping_up_does_not_excuse_a_loss_in_cpu(results):
+    results["systems"]["skein"]["reports"]["paced"] = [report(1_000, cpu=2_000)]
+    results["systems"]["kafka"]["reports"]["paced"] = [report(1_000, cpu=1_000)]
+    assert [loss.ratio for loss in losses(results, [Row("paced", "", "cpu")])] == [0.5]
 
 
 def test_the_earlier_release_is_compared_row_by_row(results):
@@ -168,10 +189,13 @@ def test_tools_are_compared_on_the_same_protocol(results):
     assert cells(table, "Cold read, one of 64 partitions: bytes read")[1:4] == ["4.00", "2.00", "**0.50×**"]
 
 
-def test_the_page_leaves_the_earlier_release_out(results):
+def test_the_earlier_release_appears_only_in_its_own_table(results):
+    results["systems"]["old"]["reports"]["kill"] = [{"gap_ms_max": 40}] * 3
     with_release = pages.sections(results)
+    assert cells(with_release["release"], "Leader killed") == ["40.0 ms", "20.0 ms", "0.50 (0.25–0.75)"]
+    assert cells(with_release["release"], "One message") == ["not run", "1.00 ms", ""]
     del results["systems"]["old"]
-    assert pages.sections(results) == with_release
+    assert pages.sections(results) == with_release | {"release": "The previous release was not measured."}
 
 
 def test_a_cell_has_both_latencies_or_one_reason(results):
