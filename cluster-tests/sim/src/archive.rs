@@ -7,6 +7,7 @@ use std::{cell::RefCell, io, mem::ManuallyDrop, ops::Range, path::Path, time::Du
 
 use anyhow::{Context as _, Result, ensure};
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use skein_client::ShardId;
 use skein_node_env::{
     clock::millis,
     disk::{self, Disk as _, faulty::FaultyDisk},
@@ -43,7 +44,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(3);
 /// How many images are judged besides the last. Each costs two or three rebuilds.
 const IMAGES: usize = 2;
 
-/// A collection is over if nothing was deleted for this long.
+/// A collection has stopped if nothing was deleted for this long.
 const COLLECTION_TIME: Duration = Duration::from_millis(500);
 
 /// The time limit for judging all images, in which each read takes a tick.
@@ -117,7 +118,23 @@ pub(crate) async fn until_current(cx: &Clients) -> Result<()> {
         Ok(())
     })
     .await?;
-    let is_collected = |state: &mut bucket::State| {
+    if pace == Pace::Quick {
+        Box::pin(until_collected(cx, since)).await?;
+    }
+    trace::count(
+        "archives current after a recovery",
+        cx.faults.iter().filter(|it| it.kind == Kind::Disaster).count(),
+    );
+    take_image();
+    Ok(())
+}
+
+/// Waits until a collection has run to its end.
+///
+/// The catalog's leader collects, and leaves the rest to its successor if leaders are balanced meanwhile. So a
+/// collection counts only if the catalog has the same term before and after it; the first one never counts.
+async fn until_collected(cx: &Clients, mut since: Duration) -> Result<()> {
+    let has_stopped = |state: &bucket::State, since| {
         let first =
             state.objects.keys().find_map(|name| bucket::cut_number(name)).context("no cut is left")?;
         ensure!(state.cuts[&first].0 + WINDOW > cx.world.healed_at, "cut {first} is still there");
@@ -127,15 +144,17 @@ pub(crate) async fn until_current(cx: &Clients) -> Result<()> {
         );
         Ok(())
     };
-    if pace == Pace::Quick {
-        cx.retry("a collection of old objects", async || bucket::with(is_collected)).await?;
-    }
-    trace::count(
-        "archives current after a recovery",
-        cx.faults.iter().filter(|it| it.kind == Kind::Disaster).count(),
-    );
-    take_image();
-    Ok(())
+    let mut term_before = None;
+    cx.retry("a collection of old objects", async || {
+        bucket::with(|state| has_stopped(state, since))?;
+        let term = cx.client.topology().await?.shard(ShardId::CATALOG).context("there is no catalog")?.term;
+        if term_before.replace(term) != Some(term) {
+            // A former leader's last request may still be in flight.
+            since = system::now() + COLLECTION_TIME;
+        }
+        bucket::with(|state| has_stopped(state, since))
+    })
+    .await
 }
 
 /// Verifies all images that were taken, and returns them in order.
