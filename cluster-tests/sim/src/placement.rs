@@ -20,8 +20,8 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// A layout counts as final once it is unchanged for this long: several rounds of planning, and more than a small
-/// replica takes to move.
+/// A layout counts as final once it is unchanged for this long after the faults: more than a round of planning, and
+/// more than a small replica takes to move.
 const QUIET: Duration = Duration::from_secs(5);
 
 type Nodes = BTreeSet<Host>;
@@ -33,6 +33,7 @@ pub(crate) struct SeenLayout {
     pub(crate) shards: u32,
     version: u64,
     changed_at: Duration,
+    is_planning: bool,
     dead: Nodes,
     ever_dead: Nodes,
     noted: ObservedPlacement,
@@ -62,10 +63,12 @@ pub(crate) async fn watch(cx: &Clients) -> Infallible {
 pub(crate) async fn check(cx: &Clients) -> Result<()> {
     let placement = until(cx, "a right and final placement", STEP_LIMIT, |placement, seen| {
         ensure!(
-            seen.changed_at + QUIET <= system::now(),
+            seen.changed_at.max(cx.world.healed_at) + QUIET <= system::now(),
             "the layout still changes, at version {}",
             seen.version
         );
+        // Balancing waits for absent nodes, which may return well after their faults.
+        ensure!(!seen.is_planning, "the planner has yet to balance version {}", seen.version);
         let is_new = |node: &&Host| **node > cx.world.nodes || seen.ever_dead.contains(node);
         let mut unused = placement.live.iter().filter(is_new).filter(|node| placement.load(**node) == 0);
         unused.try_for_each(|node| placement.check_share(&cx.world, *node))
@@ -119,8 +122,9 @@ async fn until(
 async fn look(cx: &Clients) -> Result<()> {
     let plan = cx.client.get_placement(&GetPlacementRequest {}).await?;
     let observed = ObservedPlacement::from(&plan);
-    // No task waits for this field, so the update notifies nobody.
+    // No task waits for these fields, so the update notifies nobody.
     cx.layout.send_if_modified(|seen| {
+        seen.is_planning = plan.planning;
         if seen.noted != observed {
             seen.noted = observed.clone();
             Observation::Placement(observed).note();

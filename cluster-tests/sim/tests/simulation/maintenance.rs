@@ -60,6 +60,14 @@ fn raising_the_feature_level_moves_no_replica_and_adds_no_shard() {
     assert_no_replica_moves(&run, 13..600);
 }
 
+/// Node 3 returns as the faults end, so the last move comes while the simulator waits for the final placement.
+#[test]
+fn balancing_is_completed_when_an_absent_node_returns() {
+    let faults = "crash:3:15000..30700 add::17000..22000 add::22000..25000";
+    let run = Run::script(&format!("{faults} --shards 3 --fill-until-s 0"));
+    assert_eq!([29, 600].map(|second| replica_count(&run, second, &[3])), [3, 2], "{}", run.0);
+}
+
 #[test]
 fn an_isolated_node_is_dead_but_neither_it_nor_a_broken_link_condemns_another() {
     let faults = "cut-from-node=2:1:4000..18000 cut-off:5:4000..18000 transfer:5:25000..29000";
