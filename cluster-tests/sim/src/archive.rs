@@ -119,7 +119,7 @@ pub(crate) async fn until_current(cx: &Clients) -> Result<()> {
     })
     .await?;
     if pace == Pace::Quick {
-        Box::pin(until_collected(cx, since)).await?;
+        Box::pin(until_collected(cx)).await?;
     }
     trace::count(
         "archives current after a recovery",
@@ -132,27 +132,21 @@ pub(crate) async fn until_current(cx: &Clients) -> Result<()> {
 /// Waits until a collection has run to its end.
 ///
 /// The catalog's leader collects, and leaves the rest to its successor if leaders are balanced meanwhile. So a
-/// collection counts only if the catalog has the same term before and after it; the first one never counts.
-async fn until_collected(cx: &Clients, mut since: Duration) -> Result<()> {
-    let has_stopped = |state: &bucket::State, since| {
-        let first =
-            state.objects.keys().find_map(|name| bucket::cut_number(name)).context("no cut is left")?;
-        ensure!(state.cuts[&first].0 + WINDOW > cx.world.healed_at, "cut {first} is still there");
-        ensure!(
-            since < state.deleted_at && state.deleted_at + COLLECTION_TIME < system::now(),
-            "none has ended"
-        );
-        Ok(())
-    };
-    let mut term_before = None;
+/// collection counts only if the catalog has the same term before and after it.
+async fn until_collected(cx: &Clients) -> Result<()> {
+    let (mut term_before, mut since) = (None, system::now());
     cx.retry("a collection of old objects", async || {
-        bucket::with(|state| has_stopped(state, since))?;
         let term = cx.client.topology().await?.shard(ShardId::CATALOG).context("there is no catalog")?.term;
         if term_before.replace(term) != Some(term) {
             // A former leader's last request may still be in flight.
             since = system::now() + COLLECTION_TIME;
         }
-        bucket::with(|state| has_stopped(state, since))
+        let oldest = bucket::oldest_cut_at().context("no cut is left")?;
+        ensure!(oldest + WINDOW > cx.world.healed_at, "the cut from {oldest:?} is still there");
+        let deleted_at = bucket::with(|state| state.deleted_at);
+        let has_ended = since < deleted_at && deleted_at + COLLECTION_TIME < system::now();
+        ensure!(has_ended, "none has ended in term {term}");
+        Ok(())
     })
     .await
 }
