@@ -30,7 +30,7 @@ use tokio::time::{self, Instant};
 
 use self::{
     connection::Connection,
-    history::{Channel, Delivery, History, State},
+    history::{Channel, Delivery, History, OpenCommit, State},
 };
 use crate::{clients::Clients, network::Host, system, trace, world::Work};
 
@@ -320,7 +320,10 @@ impl Session<'_, Connection> {
             while self.goes_on() {
                 pause(self.cx).await;
                 let sent = self.burst();
+                let confirmed_before = self.history.borrow().confirmed.len();
+                self.history.borrow_mut().open_commits.insert(self.channel, OpenCommit { confirmed_before });
                 self.connection.call(&AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {}))).await?;
+                self.history.borrow_mut().open_commits.remove(&self.channel);
                 self.history.borrow_mut().confirmed.extend(sent);
             }
             return self.close().await;

@@ -13,6 +13,9 @@ use crate::{clients::Clients, cluster::roster, network::Host, trace, world::Kind
 /// A node counts as healthy this long after its fault.
 const RECOVERY: Duration = Duration::from_secs(5);
 
+/// How long a commit may stay undecided once its connection is lost: its 5 s timeout, and time for the abort.
+const ABORTED_WITHIN: Duration = Duration::from_secs(6);
+
 #[derive(Default)]
 pub(super) struct History {
     pub(super) channels: Vec<Channel>,
@@ -20,6 +23,13 @@ pub(super) struct History {
     pub(super) published: Vec<usize>,
     pub(super) confirmed: BTreeSet<usize>,
     pub(super) deliveries: Vec<Delivery>,
+    /// The unanswered commits, by channel.
+    pub(super) open_commits: BTreeMap<usize, OpenCommit>,
+}
+
+pub(super) struct OpenCommit {
+    /// How many messages were confirmed when it was sent. Later ones may be stored behind its messages.
+    pub(super) confirmed_before: usize,
 }
 
 #[derive(Debug)]
@@ -49,6 +59,15 @@ pub(super) enum State {
 impl History {
     pub(super) fn messages(&self, state: State) -> BTreeSet<usize> {
         self.deliveries.iter().filter(|it| it.state == state).map(|it| it.message).collect()
+    }
+
+    /// Counts the confirmed messages that no undecided transaction can hold back.
+    pub(super) fn deliverable_count(&self, now: Duration) -> usize {
+        self.open_commits
+            .iter()
+            .filter(|(channel, _)| now.saturating_sub(self.channels[**channel].during.end) < ABORTED_WITHIN)
+            .map(|(_, commit)| commit.confirmed_before)
+            .fold(self.confirmed.len(), usize::min)
     }
 
     /// Checks that a queue has no duplicates, and has each channel's messages in the order of publishing.
@@ -129,5 +148,24 @@ impl Channel {
             }
         }
         faulty.len() <= usize::from(cx.world.nodes >= 3) && !faulty.contains(&self.node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unanswered_commit_holds_back_only_later_messages_and_only_until_its_timeout() {
+        let second = Duration::from_secs;
+        let mut history = History { confirmed: (0..43).collect(), ..History::default() };
+        history.channels.push(Channel { node: 3, during: second(1)..Duration::MAX, broken_by: None });
+        assert_eq!(history.deliverable_count(second(2)), 43);
+
+        history.open_commits.insert(0, OpenCommit { confirmed_before: 33 });
+        assert_eq!(history.deliverable_count(second(10)), 33);
+
+        history.channels[0].during.end = second(10);
+        assert_eq!([15, 16].map(|at| history.deliverable_count(second(at))), [33, 43]);
     }
 }

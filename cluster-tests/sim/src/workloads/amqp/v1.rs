@@ -79,8 +79,8 @@ impl Connection {
 }
 
 impl Workload<'_> {
-    /// Polls the queue that has no other consumer, and settles nothing: a confirmed message that has not come is ready.
-    /// It does not reconnect, since a broken connection may hold any message.
+    /// Polls the queue that has no other consumer, and settles nothing: a deliverable message that has not come is
+    /// ready. It does not reconnect, since a broken connection may hold any message.
     pub(super) async fn check_drains(&self) -> Result<()> {
         let (cx, node, opened_at) = (self.cx, rand::random_range(1..=self.cx.world.nodes), system::now());
         let polling = async {
@@ -88,17 +88,17 @@ impl Workload<'_> {
             connection.subscribe(COPY).await?;
             let mut held = 0;
             while cx.is_running() {
-                let confirmed = self.history.borrow().confirmed.len();
+                let deliverable = self.history.borrow().deliverable_count(system::now());
                 let count = answered(connection.client.drain(LINK, rand::random_range(1..=8))).await?.len();
                 let channel = Channel { node, during: opened_at..system::now(), broken_by: None };
                 if !channel.is_spared(cx) {
                     break;
                 }
                 ensure!(
-                    count > 0 || confirmed <= held,
-                    "a drain was empty after {held} of {confirmed} messages"
+                    count > 0 || deliverable <= held,
+                    "a drain was empty after {held} of {deliverable} messages"
                 );
-                trace::count("AMQP 1.0 drains judged", (confirmed > held).into());
+                trace::count("AMQP 1.0 drains judged", (deliverable > held).into());
                 held += count;
                 pause(cx).await;
             }
